@@ -15,13 +15,12 @@ from typing import Any, Final
 import click
 
 from benchmarks.cost.learner import JOIN, NEXT, READY
-from benchmarks.harness.process import Process, ask, wait_for, wait_until_idle
+from benchmarks.harness.process import SYNCHRONIZER, Process, ask, wait_for, wait_until_idle
 from benchmarks.harness.released import import_variables
 from benchmarks.load.processes import scrape
 from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags
 from benchmarks.peers.job import Job
 from benchmarks.peers.worker import LEAST_COSINE, least_cosine
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.local.standby import find_redis_server, write_key
 
@@ -125,11 +124,9 @@ class Fleet:
         """Polls a condition; raises ClickException if a process ends or time runs out."""
         wait_for(is_done, self._processes)
 
-    def _start(self, name: str, command: Sequence[str]) -> Process:
-        # The launcher is today's, so it must start before the import path changes.
-        variables = import_variables(self._source) | {"OMP_NUM_THREADS": "1"}
-        bound = launch_command(["env", *(f"{k}={v}" for k, v in variables.items()), *command])
-        self._processes.append(Process(self._stack, bound, self._folder / name))
+    def _start(self, name: str, command: Sequence[str], **variables: str) -> Process:
+        variables |= import_variables(self._source) | {"OMP_NUM_THREADS": "1"}
+        self._processes.append(Process(self._stack, command, self._folder / name, variables))
         return self._processes[-1]
 
     def _start_redis(self, port: int) -> list[str]:
@@ -143,7 +140,7 @@ class Fleet:
     def _serve(self, index: int, page: str, flags: Sequence[str]) -> Server:
         journal = self._folder / f"journal-{index}"
         command = [
-            *(sys.executable, "-m", "synchronizer_server.cli", "serve"),
+            *(*SYNCHRONIZER, "serve"),
             *(f"--store={self._folder / f'store-{index}'}", f"--journal={journal}"),
             *(f"--http-address={page}", *flags, *run_flags(self._job)),
         ]
@@ -152,9 +149,8 @@ class Fleet:
 
     def _start_learner(self, rank: int, addresses: Sequence[str]) -> Process:
         job = json.dumps(asdict(replace(self._job, rank=rank, life=rank)))
-        allocator = [f"{k}={v}" for k, v in ALLOCATOR_VARIABLES.items()]
         command = [sys.executable, "-m", "benchmarks.cost.learner", job, *addresses]
-        return self._start(str(rank), ["env", *allocator, *command])
+        return self._start(str(rank), command, **ALLOCATOR_VARIABLES)
 
 
 @contextmanager

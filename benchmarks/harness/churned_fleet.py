@@ -9,18 +9,16 @@ from __future__ import annotations
 import os
 import random
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import Final
 
+from benchmarks.harness.process import DILOCO, Process
 from decoupled_diloco.config.fields import toml_value
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.report.records import last_round
 from diloco_fleet.run_files import RunFiles, read_fleet
 
-DILOCO: Final = (sys.executable, "-m", "diloco_fleet.cli")
 _PATIENCE_S: Final = 600.0
 
 
@@ -45,26 +43,18 @@ def run_fleet(
             for section, values in settings.items()
         )
     )
-    command = launch_command([*DILOCO, "run", "--resume", "--run-dir", str(files.root)])
-    environ = {k: v for k, v in os.environ.items() if not k.startswith("DILOCO_")}
-    said = files.root / "output.txt"
-    with (
-        said.open("wb") as output,
-        subprocess.Popen(command, stdout=output, stderr=output, env=environ) as fleet,
-    ):
-        try:
-            _strike(fleet, files, sorted(kills), random.Random(seed))
-        finally:
-            fleet.kill()
-    if fleet.returncode:
-        raise RuntimeError(f"diloco run ended with {fleet.returncode}:\n{said.read_text()[-3000:]}")
+    command = [*DILOCO, "run", "--resume", "--run-dir", str(files.root.absolute())]
+    unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
+    with ExitStack() as stack:
+        fleet = Process(stack, command, files.root / "output", unset)
+        _strike(fleet, files, sorted(kills), random.Random(seed))
+        if code := fleet.kill():
+            raise RuntimeError(f"diloco run ended with {code}:\n{fleet.output()[-3000:]}")
 
 
-def _strike(
-    fleet: subprocess.Popen[bytes], files: RunFiles, kills: list[int], chance: random.Random
-) -> None:
+def _strike(fleet: Process, files: RunFiles, kills: list[int], chance: random.Random) -> None:
     reached, since = 0, time.monotonic()
-    while fleet.poll() is None and time.monotonic() < since + _PATIENCE_S:
+    while not fleet.has_ended() and time.monotonic() < since + _PATIENCE_S:
         time.sleep(0.2)
         newest = last_round(files.metrics)
         if newest is None or newest.global_step == reached:

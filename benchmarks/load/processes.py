@@ -6,23 +6,19 @@ import logging
 import multiprocessing
 import os
 import signal
-import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from multiprocessing.queues import SimpleQueue
 from multiprocessing.synchronize import Event
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness.process import cpu_s_of
+from benchmarks.harness.process import END_S, Process
 from benchmarks.load.stubs import Plan, Tally, run_stubs
 from diloco_fleet.local.plan import free_ports
-
-ROOT = Path(__file__).resolve().parents[2]
-END_S = 60.0
 
 Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 """Metrics: values by name and labels."""
@@ -42,10 +38,11 @@ def scrape(url: str) -> Values:
     }
 
 
-class Synchronizer:
+class Synchronizer(Process):
     """A synchronizer process.
 
     Args:
+        stack: stops it with SIGTERM when it closes.
         folder: takes its store and its log.
         learners: planned learners.
         flags: further flags of ``serve``.
@@ -55,6 +52,7 @@ class Synchronizer:
 
     def __init__(
         self,
+        stack: ExitStack | AsyncExitStack,
         folder: Path,
         learners: int,
         *flags: str,
@@ -64,15 +62,14 @@ class Synchronizer:
         port, page = free_ports(port, 0)
         self.address = f"127.0.0.1:{port}"
         self._page = f"http://127.0.0.1:{page}/metrics"
-        self._log = folder / "synchronizer.log"
         command = [
             *(sys.executable, "-m", *program, "serve", *flags),
             *("--address", self.address, "--http-address", f"127.0.0.1:{page}"),
             *("--store", str(folder / "store"), "--run-id", "load"),
             *("--num-learners", str(learners), "--drain-s", "5"),
         ]
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=ROOT)
+        super().__init__(stack, command, folder / "synchronizer")
+        stack.callback(self.stop)
 
     def scrape(self) -> Values:
         """Its metrics; nothing before it answers."""
@@ -80,26 +77,13 @@ class Synchronizer:
 
     def memory_mb(self) -> float:
         """Its resident memory, MiB."""
-        pages = int(Path(f"/proc/{self.process.pid}/statm").read_text().split()[1])
+        pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
-
-    def cpu_s(self) -> float:
-        """Processor time that it has used."""
-        return cpu_s_of(self.process.pid)
 
     def warnings(self) -> list[str]:
         """Lines of its log that no undisturbed synchronizer writes."""
-        lines = self._log.read_text(errors="replace").splitlines()
+        lines = self.output().splitlines()
         return [x for x in lines if " W " in x[:40] or " E " in x[:40] or " C " in x[:40]]
-
-    def stop(self) -> int:
-        """Ends it; its exit code."""
-        self.process.send_signal(signal.SIGTERM)
-        try:
-            return self.process.wait(END_S)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
-            return self.process.wait()
 
 
 @contextmanager

@@ -13,7 +13,14 @@ from typing import Any, Final
 
 import click
 
-from benchmarks.harness.process import Process, ask, check_running, wait_for, wait_until_idle
+from benchmarks.harness.process import (
+    SYNCHRONIZER,
+    Process,
+    ask,
+    check_running,
+    wait_for,
+    wait_until_idle,
+)
 from benchmarks.peers.environments import is_installed
 from benchmarks.peers.job import (
     OUTER_LEARNING_RATE,
@@ -24,7 +31,6 @@ from benchmarks.peers.job import (
     Job,
 )
 from benchmarks.peers.network import HUB, Network, refusal
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 
@@ -98,7 +104,7 @@ class Fleet:
         self.lives: list[Process] = []
         self._hubs: list[Process] = []
         if command := self._hub_command():
-            bound = [*self.network.hub.enter, *launch_command(command)]
+            bound = [*self.network.hub.enter, *command]
             self._hubs.append(Process(stack, bound, self._folder / "hub", _ENVIRONMENT))
         self.workers = [self._start(rank) for rank in range(job.workers)]
 
@@ -135,13 +141,7 @@ class Fleet:
     def _hub_command(self) -> list[str]:
         job = self.job
         if job.system == OURS:
-            return [
-                self._python,
-                "-m",
-                "synchronizer_server.cli",
-                "serve",
-                *synchronizer_flags(job),
-            ]
+            return [*SYNCHRONIZER, "serve", *synchronizer_flags(job)]
         if job.system == "torchft":
             return [
                 str(self._programs / "torchft_lighthouse"),

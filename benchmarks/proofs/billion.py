@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -17,11 +16,9 @@ from typing import Any, Final
 import click
 
 from benchmarks.cost.counters import peak_memory
-from benchmarks.harness.released import ROOT
 from benchmarks.sharded.fleet import LEADER, Fleet, on_loopback
 from benchmarks.sharded.limits import check_room, memory_limit, prefer_for_oom_kill
 from benchmarks.sharded.llama import llama, num_parameters
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.report.text import markdown_table
 
 SHARDS: Final = 4
@@ -125,13 +122,11 @@ class Proof:
             fleet.kill(name)
         stored = sum(x.stat().st_size for x in fleet.store.rglob("*") if x.is_file())
         out = fleet.folder / "export"
-        command = [sys.executable, "-m", "diloco_fleet.cli", "export", str(fleet.store)]
-        command += [f"--out={out}", "--dtype=float32"]
-        with subprocess.Popen(launch_command(command), cwd=ROOT, stdout=subprocess.DEVNULL) as run:
-            _, status, usage = os.wait4(run.pid, 0)
-        if status:
-            raise click.ClickException("diloco export failed")
-        self.peaks["diloco export"] = 1024 * usage.ru_maxrss
+        flags = f"--out={out}", "--dtype=float32"
+        export = fleet.start("export", ["diloco_fleet.cli", "export", str(fleet.store), *flags])
+        if export.wait():
+            raise click.ClickException(f"diloco export failed\n{export.last_words()}")
+        self.peaks["diloco export"] = fleet.processes.pop("export").peak_bytes
         seconds = time.monotonic() - began
         print(f"The stores hold {stored / 1e9:.1f} GB. Exporting them took {seconds:.1f} s.\n")
         return int(fleet.ask([self._learner], str(out))[0]["num_equal"])

@@ -14,22 +14,22 @@ import json
 import os
 import platform
 import signal
-import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import click
 import torch
 
+from benchmarks.harness.process import DILOCO, Process
 from diloco_fleet.report.records import Mark, Round, RunMetrics, parse_metrics, read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles, read_fleet
 
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
 NUM_LEARNERS = 4
 HALF_SPEED = "2:0.5"
 IN_LINE_NATS = 0.15
@@ -99,19 +99,6 @@ class Strike:
     global_step: int
 
 
-def start_run(root: Path, arguments: list[str], output: BinaryIO) -> subprocess.Popen[bytes]:
-    paths = os.pathsep.join(str(ROOT / folder) for folder in ("protos", "."))
-    command = [sys.executable, "-m", "diloco_fleet.cli", "run", "--run-dir", str(root)]
-    return subprocess.Popen(
-        [*command, "--learners", str(NUM_LEARNERS), *arguments],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": paths},
-        stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=subprocess.STDOUT,
-    )
-
-
 def committed(files: RunFiles) -> int:
     """The last committed global step that was written down; 0 before the first."""
     try:
@@ -145,12 +132,12 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
     """Runs a fleet to completion and injects the faults on time. Its log is kept beside it."""
     files, strikes, left = RunFiles(root), [], list(blows)
     root.parent.mkdir(parents=True, exist_ok=True)
-    said = root.with_suffix(".txt")
     print(f"{root.name}: diloco run {' '.join(arguments)}")
-    with said.open("wb") as output:
-        process = start_run(root, [*arguments, "--global-steps", str(num_steps)], output)
-    try:
-        while process.poll() is None:
+    command = [*DILOCO, "run", f"--run-dir={root}", f"--learners={NUM_LEARNERS}", *arguments]
+    with ExitStack() as stack:
+        process = Process(stack, [*command, f"--global-steps={num_steps}"], root)
+        stack.callback(process.stop)
+        while not process.has_ended():
             time.sleep(0.5)
             now = committed(files)
             due = bool(left) and now >= left[0].at * num_steps
@@ -160,13 +147,9 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
                     print(f"  {left[0].number.name} to {left[0].process} at global step {now}")
                     strikes.append(dealt)
                     left.pop(0)
-    finally:
-        if process.poll() is None:
-            process.terminate()
-            process.wait()
-    if process.returncode != 0:
-        print(said.read_text(errors="replace"))
-        raise SystemExit(f"diloco run ended with exit code {process.returncode}")
+    if code := process.wait():
+        print(process.output())
+        raise SystemExit(f"diloco run ended with exit code {code}")
     return strikes
 
 

@@ -12,7 +12,6 @@ import os
 import re
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +22,7 @@ from typing import Any
 import click
 import torch
 
+from benchmarks.harness.process import SYNCHRONIZER, Process
 from decoupled_diloco.errors import EXIT_DRAINED
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.figures import compute_report
@@ -31,6 +31,7 @@ from diloco_fleet.report.records import read_metrics
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "island.py"
 BATCH = 64
 PATIENCE_S = 600.0
+VARIABLES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "CUDA_VISIBLE_DEVICES": ""}
 
 
 def require(holds: object, claim: str) -> None:
@@ -45,23 +46,14 @@ def until(condition: Callable[[], object], claim: str) -> None:
         time.sleep(0.25)
 
 
-def start(log: Path, *arguments: str) -> subprocess.Popen[bytes]:
-    env = os.environ | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "CUDA_VISIBLE_DEVICES": ""}
-    with log.open("ab") as file:
-        return subprocess.Popen([sys.executable, *arguments], stdout=file, stderr=file, env=env)
-
-
-def stop(process: subprocess.Popen[bytes]) -> None:
-    process.terminate()
-    process.wait()
-
-
 class Job:
     """One island: a torchrun and its ranks."""
 
-    def __init__(self, name: str, folder: Path, *arguments: str) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, name: str, folder: Path, *arguments: str
+    ) -> None:
         self.name = name
-        self._log = folder / f"{name}.log"
+        self._stack, self._stem = stack, folder / name
         self._arguments = (str(EXAMPLE), name, *arguments)
         self.start(2)
 
@@ -70,10 +62,12 @@ class Job:
         flags = (
             f"-m torch.distributed.run --standalone --max-restarts 2 --nproc-per-node {num_ranks}"
         )
-        self.torchrun = start(self._log, *flags.split(), *self._arguments)
+        command = [sys.executable, *flags.split(), *self._arguments]
+        self.torchrun = Process(self._stack, command, self._stem, VARIABLES)
+        self._stack.callback(self.torchrun.stop)  # Its ranks are not in its process group.
 
     def said(self, pattern: str) -> list[Any]:
-        return re.findall(pattern, self._log.read_text())
+        return re.findall(pattern, self.torchrun.output())
 
     def pids(self) -> list[int]:
         newest = dict(self.said(r"rank (\d) of \d trains, pid (\d+)"))
@@ -84,9 +78,6 @@ class Job:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.torchrun.wait()
-
-    def stop(self) -> None:
-        stop(self.torchrun)
 
 
 def rounds_in(folder: Path) -> list[dict[str, Any]]:
@@ -169,17 +160,16 @@ def main(*, global_steps: int, pause: float, keep: Path | None) -> None:
         folder = keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.mkdir(exist_ok=True)
         address = f"--address=127.0.0.1:{free_ports(0)[0]}"
-        synchronizer = start(
-            folder / "synchronizer.log",
-            *("-m", "synchronizer_server.cli", "serve", address, "--num-learners=2"),
+        command = (
+            *(*SYNCHRONIZER, "serve", address, "--num-learners=2"),
             *("--num-fragments=4", "--sync-interval=8", f"--total-global-steps={global_steps}"),
             *(f"--store={folder / 'store'}", f"--journal={folder / 'synchronizer.jsonl'}"),
         )
-        stack.callback(stop, synchronizer)
-        jobs = []
-        for name, *flags in (("ddp",), ("fsdp2", "--fsdp")):
-            jobs.append(Job(name, folder, address, f"--pause={pause}", *flags))
-            stack.callback(jobs[-1].stop)
+        stack.callback(Process(stack, command, folder / "synchronizer").stop)
+        jobs = [
+            Job(stack, name, folder, address, f"--pause={pause}", *flags)
+            for name, *flags in (("ddp",), ("fsdp2", "--fsdp"))
+        ]
         merged_together(folder)
         print(
             "island  kill -9     rounds without it  ranks then  optimizer state from  "

@@ -27,6 +27,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import linear_regression
@@ -164,7 +165,8 @@ def measure(
     seed: int,
 ) -> tuple[Measured, list[str]]:  # fmt: skip
     """Runs a synchronizer and its learners; returns what was seen, and what went wrong in it."""
-    synchronizer = Synchronizer(folder, learners)
+    stack = ExitStack()
+    synchronizer = Synchronizer(stack, folder, learners)
     measured = Measured()
     shares = [learners // processes + (i < learners % processes) for i in range(processes)]
     plans = [
@@ -184,20 +186,20 @@ def measure(
             measured.before, cpu_s = synchronizer.scrape(), synchronizer.cpu_s()
             began = time.monotonic()
             go.set()
-            while time.monotonic() < began + seconds and synchronizer.process.poll() is None:
+            while time.monotonic() < began + seconds and not synchronizer.has_ended():
                 measured.memory.append((time.monotonic() - began, synchronizer.memory_mb()))
                 time.sleep(SAMPLE_S)
             measured.after = synchronizer.scrape()
             measured.window_s = time.monotonic() - began
-            if synchronizer.process.poll() is not None:
+            if synchronizer.has_ended():
                 return measured, [f"the synchronizer ended: {synchronizer.warnings()[-5:]}"]
             measured.cpu_s = synchronizer.cpu_s() - cpu_s
             stop.set()
             for tally in tallies():
                 measured.tally.add(tally)
     finally:
-        code = synchronizer.stop()
-        if code != EXIT_DRAINED:
+        stack.close()
+        if (code := synchronizer.wait()) != EXIT_DRAINED:
             found.append(f"the synchronizer ended with {code}")
     return measured, found
 
@@ -205,7 +207,7 @@ def measure(
 def _answers(synchronizer: Synchronizer) -> bool:
     """Waits until it serves."""
     until = time.monotonic() + START_S
-    while time.monotonic() < until and synchronizer.process.poll() is None:
+    while time.monotonic() < until and not synchronizer.has_ended():
         if synchronizer.scrape():
             return True
         time.sleep(0.2)

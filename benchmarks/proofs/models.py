@@ -15,7 +15,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.harness.churned_fleet import DILOCO, run_fleet
+from benchmarks.harness.churned_fleet import run_fleet
+from benchmarks.harness.process import DILOCO
 from decoupled_diloco.errors import EXIT_USAGE
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from benchmarks.harness.process import Process, ask, wait_for, wait_until_idle
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.plan import free_ports
 
 LEADER: Final = "leader"
@@ -70,7 +69,7 @@ class Fleet:
 
     def start(self, name: str, arguments: Sequence[str], prefix: Sequence[str] = ()) -> Process:
         """Starts ``python -m ARGUMENTS``, which may answer in the file `answers_of` its name."""
-        command = launch_command([*prefix, sys.executable, "-m", *arguments])
+        command = [*prefix, sys.executable, "-m", *arguments]
         variables = {"OMP_NUM_THREADS": "1", "no_proxy": "*"}
         self.processes[name] = Process(self._stack, command, self.folder / name, variables)
         return self.processes[name]

@@ -6,6 +6,7 @@ import itertools
 import tempfile
 import time
 from collections import Counter
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -70,11 +71,9 @@ def stretch_of(name: str, rounds: list[TapeRound]) -> Stretch:
 def measure(codec: str) -> list[Stretch]:
     """One run with this codec both ways."""
     with tempfile.TemporaryDirectory() as folder:
-        server = Synchronizer(Path(folder), 1, "--codec-up", codec, "--codec-down", codec)
-        try:
-            spans = train(server.address)
-        finally:
-            server.stop()
+        with ExitStack() as stack:
+            flags = "--codec-up", codec, "--codec-down", codec
+            spans = train(Synchronizer(stack, Path(folder), 1, *flags).address)
         rounds = [x.round for x in Tape(Path(folder)) if x.HasField("round")]
     return [
         stretch_of(f"{mbit} Mbit/s, {codec}", rounds[begin:end])

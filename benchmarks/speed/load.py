@@ -58,8 +58,9 @@ async def start(
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
     flags = ("--num-fragments", str(shape[0]), "--sync-interval", str(sync_interval))
     command = (f"benchmarks.harness.{program}_synchronizer", str(folder / "delays"))
-    server = Synchronizer(folder, most, *flags, *PATIENT, "--startup-wait-s", "1", program=command)
-    stack.callback(server.stop)
+    server = Synchronizer(
+        stack, folder, most, *flags, *PATIENT, "--startup-wait-s", "1", program=command
+    )
     crowd = Crowd(server.address, equal_tensors(*shape), PACE_S)
     await stack.enter_async_context(crowd.running())
     await crowd.grow(1)

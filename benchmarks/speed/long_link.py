@@ -141,8 +141,7 @@ async def measure(connections: int) -> Rates:
     async with AsyncExitStack() as stack, asyncio.timeout(LIMIT_S):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         flags = ("--num-fragments", str(FRAGMENTS), "--sync-interval", str(FRAGMENTS), *PATIENT)
-        leader = Synchronizer(folder, 1, *flags, "--strategy", "balanced", "--quorum", "1")
-        stack.callback(leader.stop)
+        leader = Synchronizer(stack, folder, 1, *flags, "--strategy", "balanced", "--quorum", "1")
         await until(lambda: "diloco_inflight_bytes" in str(leader.scrape()))
         proxies, transports = stack.enter_context(Proxies()), []
         for way in (Way.UP, Way.DOWN):

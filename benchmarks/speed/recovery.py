@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
@@ -16,7 +14,8 @@ import torch
 from torch import nn
 
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import END_S, Synchronizer
+from benchmarks.harness.process import spawned
+from benchmarks.load.processes import Synchronizer
 from benchmarks.speed.measuring import Goal, bars, goals_table, summary
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.rpc.channel import tune_allocator
@@ -90,20 +89,6 @@ def _join(pipe: Connection, address: str, millions: float, recover: str) -> None
     pipe.send(figures | {"state": _state_mb(optimizer)})
 
 
-@contextmanager
-def _process(target: Callable[..., None], *args: object) -> Iterator[Connection]:
-    context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    process = context.Process(target=target, args=(theirs, *args), daemon=True)
-    process.start()
-    theirs.close()
-    try:
-        yield ours
-    finally:
-        process.kill()
-        process.join(END_S)
-
-
 def _answer(pipe: Connection) -> Figures:
     if not pipe.poll(LIMIT_S):
         raise click.ClickException(f"a learner did not answer within {LIMIT_S:g} s")
@@ -116,17 +101,18 @@ def measure(millions: float) -> dict[str, Figures]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         # One round makes the first learner a donor. The next is far off, so it adds no memory.
         flags = ("--num-fragments", str(FRAGMENTS), "--sync-interval", str(1000 * FRAGMENTS))
-        server = Synchronizer(folder, 2, *flags, "--startup-wait-s", "0", "--push-floor-s", "30")
-        stack.callback(server.stop)
-        donor = stack.enter_context(_process(_donate, server.address, millions))
+        server = Synchronizer(
+            stack, folder, 2, *flags, "--startup-wait-s", "0", "--push-floor-s", "30"
+        )
+        donor = stack.enter_context(spawned(_donate, server.address, millions))
         seen = {"donor": _answer(donor)}
         for recover in ("params", "peer"):
-            resident_mb = _reset_peak(server.process.pid)
-            with _process(_join, server.address, millions, recover) as recipient:
+            resident_mb = _reset_peak(server.pid)
+            with spawned(_join, server.address, millions, recover) as recipient:
                 seen[f"recipient, {recover}"] = _answer(recipient)
             donor.send(None)
             seen[f"donor, {recover}"] = _answer(donor)
-            seen[f"leader, {recover}"] = {"rise": _peak_mb(server.process.pid) - resident_mb}
+            seen[f"leader, {recover}"] = {"rise": _peak_mb(server.pid) - resident_mb}
     if seen["recipient, peer"]["state"] != seen["donor"]["state"]:
         raise click.ClickException("the recipient did not get the donor's state")
     return seen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import time
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
@@ -79,7 +80,7 @@ def measure(server: Synchronizer, millions: float, steps: int, step_s: float) ->
                 link.delay(0.05)
                 link.limit(100e6 / 8)
                 loop.turn(steps, seen[SLOW])
-            server.process.kill()
+            server.kill()
             for _ in range(TURNS):
                 loop.turn(steps, seen[DOWN])
     return seen
@@ -92,13 +93,9 @@ def measure(server: Synchronizer, millions: float, steps: int, step_s: float) ->
 def main(millions: float, steps: int, step_s: float) -> None:
     """Measures and publishes."""
     tune_allocator()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         flags = ("--num-fragments", str(FRAGMENTS), "--sync-interval", str(FRAGMENTS))
-        server = Synchronizer(Path(folder), 1, *flags)
-        try:
-            seen = measure(server, millions, steps, step_s)
-        finally:
-            server.stop()
+        seen = measure(Synchronizer(stack, Path(folder), 1, *flags), millions, steps, step_s)
     rows = [
         [
             name,

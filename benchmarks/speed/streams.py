@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import multiprocessing
 import os
 import socket
 import threading
@@ -17,6 +16,7 @@ from typing import Final
 
 import grpc
 
+from benchmarks.harness.process import spawned
 from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, open_channel, server_options, tune_allocator
@@ -92,20 +92,12 @@ class Sender:
 @asynccontextmanager
 async def open_sender(num_bytes: int) -> AsyncIterator[Sender]:
     """Starts a receiving process for payloads of this size, and connects to it."""
-    context = multiprocessing.get_context("spawn")
-    pipe, far = context.Pipe()
-    process = context.Process(target=_receive, args=(far, num_bytes), daemon=True)
-    process.start()
-    far.close()
-    try:
+    with spawned(_receive, num_bytes) as pipe:
         tcp, address = pipe.recv()
         async with open_channel(address, "bulk") as bare, aclosing(GrpcTransport(address)) as ours:
             with socket.create_connection(tcp) as connection:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 yield Sender(os.urandom(num_bytes), pipe, connection, bare, ours)
-    finally:
-        process.kill()
-        process.join()
 
 
 def _usage() -> tuple[float, float]:
