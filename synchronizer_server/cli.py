@@ -202,6 +202,7 @@ def _run_process(
     help="Do nothing if the run was last restored from this snapshot, which must be a TERM.STEP.",
 )
 def restore(
+    *,
     store: Path,
     run_id: str,
     snapshots: str | None,

@@ -164,7 +164,8 @@ class DiskSnapshots:
         """Reads the cut of a complete snapshot, every byte checked.
 
         Raises:
-            DilocoError: ``SNAPSHOT_NOT_FOUND``, ``RUN_MISMATCH``, ``STORE_CORRUPT`` or ``STORE_LOST``.
+            DilocoError: ``SNAPSHOT_NOT_FOUND``, ``RUN_MISMATCH``, ``STORE_CORRUPT`` or
+                ``STORE_LOST``.
         """
         complete = self.complete()
         if name not in {manifest.name for manifest in complete}:

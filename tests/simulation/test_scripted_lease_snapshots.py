@@ -226,7 +226,9 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path, skip_dat
             for action in (*resumed(*EVERYBODY)[1:], *ticks(14)):
                 await fleet.apply(action)
             batches = [batch for x in fleet.learners.values() for _, batch in x.samples]
-            assert min(itertools.chain(*batches)) == divmod(first, LENGTH)
+            # A pass is shuffled, so only the number of its samples shows where it began.
+            per_epoch = Counter(epoch for epoch, _ in itertools.chain(*batches))
+            assert min(per_epoch.items()) == (first // LENGTH, LENGTH - first % LENGTH)
             assert fleet.store.records[-1].data.num_merged > first
 
     run_in_virtual_time(main())
