@@ -147,6 +147,8 @@ class Learner(Batching):
         UsageError: the model or the arguments are invalid.
     """
 
+    _keeper: StateKeeper
+    _capture: Callable[[], TrainingState]
     _search: LeaderSearch | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
@@ -702,6 +704,7 @@ class Learner(Batching):
             may_idle=lambda: self.finished or self._exchange.is_waiting_for_data,
             on_timeout=report_stall,
         )
+        self._exchange.idle_seconds = lambda: self._watchdog.idle_s
         self._termination = termination.Termination(
             drain=lambda: self._exchange.on_event(Event.DRAIN, "drain", "SIGTERM"),
             leave=lambda: self._leave("SIGTERM", _CLOSE_S),

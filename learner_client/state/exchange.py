@@ -86,6 +86,7 @@ class Exchange:
         )
         self.data.on_hand_out = self.trace.handed_out
         self.may_train: Callable[[], bool] = lambda: True
+        self.idle_seconds: Callable[[], float | None] = lambda: None
 
     # -- both threads ----------------------------------------------------------------------
 

@@ -39,6 +39,9 @@ class Watchdog:
         timeout_s: seconds without progress after which the process exits; 0 never exits.
         may_idle: whether the thread has a reason not to step, such as a complete run.
         on_timeout: reports the message with which the process exits.
+
+    Attributes:
+        idle_s: seconds since the last progress; None before the watch begins.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Watchdog:
         self._name, self._timeout_s = name, timeout_s
         self._may_idle, self._on_timeout = may_idle, on_timeout
         self._stacks_after_s = _STACKS_AFTER_S
+        self.idle_s: float | None = None
         self._thread_id = 0
         self._has_stepped = False
         self._num_pauses = 0
@@ -93,6 +97,7 @@ class Watchdog:
             self._set_backstop(is_on=not is_excused)
             has_stepped, self._has_stepped = self._has_stepped, False
             idle_s = 0.0 if has_stepped or is_excused or self._runs_model() else idle_s + _TICK_S
+            self.idle_s = idle_s
             if 0 < self._timeout_s <= idle_s:
                 self._log_stacks(idle_s)
                 self._exit()

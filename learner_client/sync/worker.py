@@ -437,7 +437,8 @@ class Worker:
             except TimeoutError:
                 if self._turn is not turn:
                     return
-                heartbeat = synchronizer_pb2.Heartbeat(clock=link.clock())
+                idle_s = self._exchange.idle_seconds()
+                heartbeat = synchronizer_pb2.Heartbeat(clock=link.clock(), idle_seconds=idle_s)
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
 
     async def _leave(self, link: Link) -> None:

@@ -624,6 +624,11 @@ class Heartbeat(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLOCK_FIELD_NUMBER: _builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    idle_seconds: _builtins.float
+    """Seconds since the training thread last stepped, ran a forward pass or was in an intended pause;
+    absent if the learner does not know.
+    """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock."""
@@ -632,12 +637,15 @@ class Heartbeat(_message.Message):
         self,
         *,
         clock: _types_pb2.Clock | None = ...,
+        idle_seconds: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "clock", b"clock", "idle_seconds", b"idle_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "clock", b"clock", "idle_seconds", b"idle_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__idle_seconds: _TypeAlias = _typing.Literal["idle_seconds"]  # noqa: Y015
+    _WhichOneofArgType__idle_seconds: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__idle_seconds) -> _WhichOneofReturnType__idle_seconds | None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
@@ -937,7 +945,7 @@ Global___Donate: _TypeAlias = Donate  # noqa: Y015
 
 @_typing.final
 class Quarantine(_message.Message):
-    """Leaves a learner out: its pushes were refused again and again."""
+    """Leaves a learner out: its pushes were refused again and again, or its loss has diverged."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -946,7 +954,7 @@ class Quarantine(_message.Message):
     reason: _builtins.str
     """Why; empty if the quarantine is over."""
     seconds: _builtins.float
-    """For how long."""
+    """For how long; 0 with a reason means until its loss recovers."""
     def __init__(
         self,
         *,
