@@ -1,4 +1,4 @@
-"""Restores a snapshot of a local fleet: the stores and the learner checkpoints."""
+"""Restores a snapshot of a local fleet. Its learners find their checkpoints themselves."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import uid_at
-from decoupled_diloco.storage.snapshots import files_of_learner, part_name
+from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.run_files import RunFiles
 
@@ -43,8 +43,7 @@ def resume_from(
     Raises:
         DilocoError: SNAPSHOT_NOT_FOUND or an error of the store. Nothing has changed then.
     """
-    # Imported late, because they import torch.
-    from decoupled_diloco.storage.files import storage_errors
+    # Imported late, so that other commands start quickly.
     from synchronizer_server.node.restore import complete_snapshots, restore_stores
 
     snapshots = snapshots or files.snapshots
@@ -62,26 +61,8 @@ def resume_from(
     folder = snapshots / str(result.manifest.name)
     names = objects.sizes(folder) if isinstance(folder, Url) else [x.name for x in folder.iterdir()]
     for learner_id in sorted(result.manifest.participants):
-        part, target = folder / part_name(learner_id), files.resume_part(learner_id).parent
-        if part.name not in names:
+        if (part := folder / part_name(learner_id)).name not in names:
             show(f"{learner_id}: its checkpoint {part} is missing; it starts as a new learner")
-            continue
-        with storage_errors(target, "writing"):
-            target.mkdir(exist_ok=True)
-            for name in files_of_learner(learner_id, names):
-                _place(folder / name, target / name)
-
-
-def _place(source: Path | Url, target: Path) -> None:
-    target.unlink(missing_ok=True)
-    if isinstance(source, Url):
-        objects.download(source, target)
-        return
-    # A hard link is safe, because checkpoints are never modified in place.
-    try:
-        target.hardlink_to(source)
-    except OSError:
-        shutil.copyfile(source, target)
 
 
 def list_snapshots(location: Path | Url) -> list[str]:

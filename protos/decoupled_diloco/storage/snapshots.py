@@ -21,7 +21,6 @@ MANIFEST: Final = "manifest.json"
 USED_SUFFIX: Final = ".used"
 """Ends the name of an object that marks a learner checkpoint as resumed from."""
 
-_PART_SUFFIX: Final = ".safetensors"
 _MAX_NAME: Final = 128
 _NAME: Final = re.compile(r"(\d{1,18})\.(\d{1,18})")
 
@@ -88,11 +87,4 @@ def part_name(learner_id: str) -> str:
     name = urllib.parse.quote(learner_id, safe="")
     if len(name) > _MAX_NAME:
         name = f"{name[:_MAX_NAME]}-{hashlib.sha256(learner_id.encode()).hexdigest()}"
-    return name + _PART_SUFFIX
-
-
-def files_of_learner(learner_id: str, names: Iterable[str]) -> list[str]:
-    """Returns a learner's files among those of a snapshot. An island has several."""
-    stem = part_name(learner_id).removesuffix(_PART_SUFFIX)
-    own = (name for name in names if name.startswith((f"{stem}.", f"{stem}@")))
-    return sorted(name for name in own if not name.endswith(USED_SUFFIX))
+    return name + ".safetensors"

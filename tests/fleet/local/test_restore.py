@@ -1,4 +1,4 @@
-"""Restoring a snapshot of a local fleet: all stores and all learner checkpoints."""
+"""Restoring a snapshot of a local fleet: all stores, from a folder or a URL."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation
-from diloco_fleet.local.restore import forget_resume, list_snapshots, resume_from
+from diloco_fleet.local.restore import list_snapshots, resume_from
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
@@ -72,7 +72,7 @@ def taken(files: RunFiles) -> RoundRecord:
 
 
 @pytest.mark.parametrize("standby", [False, True], ids=["alone", "with a standby"])
-def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
+def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
     files: RunFiles, standby: bool
 ) -> None:
     cut = taken(files)
@@ -85,8 +85,7 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
     resume_from(files, RUN, "latest", said.append)
     assert "6 newer rounds are discarded" in said[0]
     assert said[1].startswith("b: its checkpoint ")
-    assert files.resume_part("a").read_bytes() == b"the part of a"
-    assert not files.resume_part("b").exists()
+    assert len(said) == 2
     for index in (0, 1) if standby else (0,):
         store = open_store(files, index)
         loaded = store.load()
@@ -97,9 +96,6 @@ def test_restore_gives_all_stores_one_term_and_places_the_checkpoints(
         assert bits(loaded[1]) == bits(state_of(cut))
         store.close()
     assert list_snapshots(files.snapshots) == ["1.5  a, b  left out: c (left)"]
-    forget_resume(files)
-    forget_resume(files)
-    assert not files.resume_part("a").exists()
 
 
 def test_lost_stores_are_restored_from_a_url(files: RunFiles, tmp_path: Path) -> None:
