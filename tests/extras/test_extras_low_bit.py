@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
@@ -11,15 +10,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
+from torchao.optim import AdamW4bit, AdamW8bit, AdamWFp8
 
 from learner_client import Learner, OptimizerState
 from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.model.subclasses import decoded
 from learner_client.model.tensors import local_tensor
-
-with warnings.catch_warnings(action="ignore"):  # A docstring of torchao has an invalid escape.
-    from torchao.optim import AdamW4bit, AdamW8bit, AdamWFp8
 
 ROUNDING = {AdamW8bit: 0.02, AdamW4bit: 0.2, AdamWFp8: 0.01}
 """Relative error of quantizing a state again. A lost state has an error of 1."""
