@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,11 +11,6 @@ from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.run_files import RunFiles
-
-
-def forget_resume(files: RunFiles) -> None:
-    """Removes the learner checkpoints that an earlier restore put in place."""
-    shutil.rmtree(files.resume_part("").parent, ignore_errors=True)
 
 
 def resume_from(
