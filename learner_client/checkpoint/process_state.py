@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -27,9 +28,9 @@ from learner_client.checkpoint.training_state import (
     OBJECT_MARK,
     TrainingState,
     capture_rng,
-    check_names,
     check_rng,
     load_training_state,
+    model_mismatch,
     on_host,
     restore_rng,
     tensors_of,
@@ -41,6 +42,7 @@ from learner_client.model.subclasses import is_encoded, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
+_LOG: Final = logging.getLogger("learner_client")
 _STEP: Final = "step"
 
 
@@ -174,7 +176,8 @@ class ProcessState:
         found: Tensors = {}
         for name, tensor in tensors_of(self._model).items():
             if not isinstance(tensor, nn.Parameter):
-                found[name] = tensor
+                if _is_dense(tensor):
+                    found[name] = tensor
             elif tensor.requires_grad or name in merged:
                 master, others = self._copies.of(tensor)
                 copies = others if master is None else [master, *others]
@@ -195,14 +198,21 @@ class ProcessState:
 
         ranks, reader = index["ranks"], ShardReader(index, self._rank, load)
         saved = {name for holding in ranks for name in holding["boxes"]}
-        check_names(saved, tensors_of(self._model))
         weights = self.objects.weights_among(saved)
         live = self._tensors(saved) | weights
         boxes, writes = self._boxes(live), []
         for name, tensor in live.items():
             # Master weights that were not saved must still match the restored parameter.
-            stored, shape = name if name in saved else _original(name), live[_original(name)].shape
-            writes.append((tensor, reader.model_tensor(stored, boxes[name], shape)))
+            stored, original = name if name in saved else _original(name), live[_original(name)]
+            shape = reader.shape_of(stored)
+            if shape == tuple(original.shape):
+                writes.append((tensor, reader.model_tensor(stored, boxes[name])))
+            elif isinstance(original, nn.Parameter):
+                raise model_mismatch(
+                    f"{name} is {shape or 'missing'}, here {tuple(original.shape)}"
+                )
+            else:  # A buffer may grow in training, which must not cost the optimizer state.
+                _LOG.warning("%s is not restored: the checkpoint has none of that shape", name)
         is_resized = len(ranks) != self._world_size
         has_own_share = self._is_partitioned and not is_resized and ranks[self._rank]["inner"]
         inner = {}
@@ -232,6 +242,11 @@ class ProcessState:
                 write_values(tensor, values)
         self._finish = loaded.finish if is_own else None
         self.objects.restore_optimizer(loaded.extra)
+
+
+def _is_dense(buffer: torch.Tensor) -> bool:
+    is_unset = nn.parameter.is_lazy(buffer) or buffer.is_meta
+    return not is_unset and buffer.layout == torch.strided and not buffer.is_quantized
 
 
 def _original(name: str) -> str:

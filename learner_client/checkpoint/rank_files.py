@@ -16,7 +16,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import Tensors, json_from
-from learner_client.checkpoint.training_state import TrainingState, model_mismatch
+from learner_client.checkpoint.training_state import TrainingState
 
 INDEX: Final = "ranks"
 """Key of the index in ``TrainingState.extra``."""
@@ -104,17 +104,15 @@ class ShardReader:
         # With unchanged ranks, this file suffices, and is on this machine.
         self._nearest = self._ranks[rank % len(self._ranks)]["source"]
 
-    def model_tensor(self, name: str, box: Box, shape: Sequence[int]) -> torch.Tensor:
-        """Returns a box of a model's tensor, whose whole shape is ``shape``.
+    def shape_of(self, name: str) -> tuple[int, ...] | None:
+        """Returns the whole shape of a model's tensor, or None if it was not saved."""
+        boxes = self._boxes_of(name).values()
+        dimensions = zip(*boxes, strict=True)
+        return tuple(max(stop for _, stop in dim) for dim in dimensions) if boxes else None
 
-        Raises:
-            UsageError: ``LAYOUT_MISMATCH`` if it was saved with another shape.
-        """
-        held = {r: x["boxes"][name] for r, x in enumerate(self._ranks) if name in x["boxes"]}
-        saved = tuple(max(stop for _, stop in dim) for dim in zip(*held.values(), strict=True))
-        if saved != tuple(shape):
-            raise model_mismatch(f"{name} is {saved}, in the model {tuple(shape)}")
-        return self._assemble(name, box, held, lambda rank: self._load(rank).model)
+    def model_tensor(self, name: str, box: Box) -> torch.Tensor:
+        """Returns a box of a model's tensor."""
+        return self._assemble(name, box, self._boxes_of(name), lambda rank: self._load(rank).model)
 
     def inner_tensor(self, key: str, name: str, box: Box | None) -> torch.Tensor:
         """Returns optimizer state for a box of parameter ``name``; without a box, as saved.
@@ -125,6 +123,9 @@ class ShardReader:
         holders = [rank for rank, keys in enumerate(self._inner) if key in keys]
         held = {r: [] if box is None else self._ranks[r]["boxes"][name] for r in holders}
         return self._assemble(key, box or [], held, lambda rank: self._load(rank).inner)
+
+    def _boxes_of(self, name: str) -> dict[int, Box]:
+        return {rank: x["boxes"][name] for rank, x in enumerate(self._ranks) if name in x["boxes"]}
 
     def _assemble(
         self, key: str, box: Box, held: dict[int, Box], tensors_of: Callable[[int], Tensors]

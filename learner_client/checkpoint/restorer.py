@@ -175,24 +175,27 @@ class Restorer:
         return folder / part_name(self._learner_id)
 
     def _try(self, source: Location, *, is_exact: bool, lender: str = "") -> Restored | None:
-        with self._noting_failure():
-            if not is_exact and not locations.exists(source):
-                _LOG.info("%s: there is no checkpoint %s", self._learner_id, source)
+        try:
+            return self._restore_from(source, is_exact=is_exact, lender=lender)
+        except Exception as error:  # A bad checkpoint would otherwise end every restart.
+            self._note(error)
+            return None
+
+    def _restore_from(self, source: Location, *, is_exact: bool, lender: str) -> Restored | None:
+        if not is_exact and not locations.exists(source):
+            _LOG.info("%s: there is no checkpoint %s", self._learner_id, source)
+            return None
+        main = load_training_state(source)
+        saved = saved_state_from(main.learner)
+        self._check(source, saved, is_exact=is_exact)
+        if not is_exact:
+            if self._state.has_trained(as_long_as=main):
                 return None
-            main = load_training_state(source)
-            saved = saved_state_from(main.learner)
-            self._check(source, saved, is_exact=is_exact)
-            if not is_exact:
-                if self._state.has_trained(as_long_as=main):
-                    return None
-                # The fleet has moved on, and others have taken over the snapshot's data leases.
-                saved = replace(saved, cut=None, leases=None)
-            self._state.restore(main, source, is_own=not lender)
-            token = index_of(main)["token"]
-            return Restored(
-                source=source, saved=saved, token=token, is_exact=is_exact, lender=lender
-            )
-        return None
+            # The fleet has moved on, and others have taken over the snapshot's data leases.
+            saved = replace(saved, cut=None, leases=None)
+        self._state.restore(main, source, is_own=not lender)
+        token = index_of(main)["token"]
+        return Restored(source=source, saved=saved, token=token, is_exact=is_exact, lender=lender)
 
     def _check(self, source: Location, saved: SavedState, *, is_exact: bool) -> None:
         run = self._run
@@ -209,15 +212,17 @@ class Restorer:
 
     @contextlib.contextmanager
     def _noting_failure(self) -> Iterator[None]:
-        """Survives any failure, since a bad checkpoint would otherwise end every restart."""
+        """Survives a failure of the storage, which must not keep a fleet from restarting."""
         try:
             yield
-        except Exception as error:
-            is_ours = isinstance(error, DilocoError)
-            name = self._learner_id
-            _LOG.warning("%s: the checkpoint is not used: %s", name, error, exc_info=not is_ours)
-            # A copy without the traceback, whose frames hold the checkpoint's tensors.
-            if isinstance(error, DilocoError):
-                self.failures.append(DilocoError(error.reason, error.message))
-            else:
-                self.failures.append(DilocoError(Reason.CHECKPOINT_FAILED, repr(error)))
+        except DilocoError as error:
+            self._note(error)
+
+    def _note(self, error: Exception) -> None:
+        # A copy without the traceback, whose frames hold the checkpoint's tensors.
+        if isinstance(error, DilocoError):
+            failure = DilocoError(error.reason, error.message)
+        else:
+            failure = DilocoError(Reason.CHECKPOINT_FAILED, repr(error))
+        _LOG.warning("%s: the checkpoint is not used: %s", self._learner_id, failure)
+        self.failures.append(failure)

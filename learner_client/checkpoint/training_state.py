@@ -10,7 +10,7 @@ import hashlib
 import json
 import random
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -261,16 +261,12 @@ def on_host(tensor: torch.Tensor) -> torch.Tensor:
     return plain_copy(tensor)
 
 
-def check_names(saved: Collection[str], targets: Tensors) -> None:
+def _check_model(state: Tensors, targets: Tensors) -> None:
     """Raises ``LAYOUT_MISMATCH`` unless a state has the model's tensors, or all but frozen ones."""
-    names = {x for x in saved if not x.startswith(OBJECT_MARK) and COPY_MARK not in x}
+    names = {x for x in state if not x.startswith(OBJECT_MARK) and COPY_MARK not in x}
     frozen = {k for k, x in targets.items() if isinstance(x, nn.Parameter) and not x.requires_grad}
     if differing := sorted((names ^ targets.keys()) - frozen):
         raise model_mismatch(f"it differs from the model in {', '.join(differing[:3])}")
-
-
-def _check_model(state: Tensors, targets: Tensors) -> None:
-    check_names(state, targets)
     for name, tensor in targets.items():
         given = state.get(name, tensor)
         if given.shape != tensor.shape or given.dtype != tensor.dtype:

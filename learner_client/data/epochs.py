@@ -39,8 +39,9 @@ class Epochs(Generic[T]):
         self.loader: Any = loader
         self.seed = seed
         self.epoch = 0
-        is_plain = isinstance(loader, DataLoader) and can_seek(loader)
-        self._seeking = _SeekingLoader(self.loader, seed) if is_plain and seed is not None else None
+        self._seeking: _SeekingLoader | None = None
+        if isinstance(loader, DataLoader) and seed is not None and can_seek(loader):
+            self._seeking = _SeekingLoader(loader, seed)
 
     def from_batch(self, start: int) -> Iterator[T]:
         """Returns the batches from number ``start``, counted over all epochs."""
@@ -107,7 +108,7 @@ class _SeekingLoader:
         self._order = torch.Generator(torch.get_default_device())
         self._worker_seeds = torch.Generator(torch.get_default_device())
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._sampler = self._seeded(getattr(loader, name))
+        self._sampler = getattr(loader, name)
         self._loader = copy.copy(loader)
         # A DataLoader refuses the assignment of a sampler. With its own generator, starting in the
         # middle of an epoch does not advance the global one.
@@ -121,7 +122,7 @@ class _SeekingLoader:
 
     def __iter__(self) -> Iterator[Any]:
         self._order.manual_seed(hash((self._seed, self._epoch)))
-        yield from itertools.islice(self._sampler, self._skip, None)
+        yield from itertools.islice(self._seeded(self._sampler), self._skip, None)
 
     def __len__(self) -> int:
         return len(self._sampler) - self._skip

@@ -99,15 +99,18 @@ def test_the_loops_of_the_reference_count_every_step(marker):
     assert names["learner"].local_step == 3
 
 
-def test_the_snapshot_example_constructs_a_learner():
-    [block] = [block for block in blocks(LOOP) if "SnapshotDirectory" in block]
+@pytest.mark.parametrize("page", ["training-loop.md", "checkpoints.md"])
+def test_the_snapshot_example_constructs_a_learner(page, monkeypatch):
+    monkeypatch.setenv("DILOCO_ADDRESS", "127.0.0.1:50051")
+    monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
+    [block] = [x for x in blocks((ROOT / "docs" / page).read_text()) if "snapshots=" in x]
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     descend(model, optimizer)
     names = {"model": model, "optimizer": optimizer, "num_batches": 7}
     exec(block, names)
     assert isinstance(names["learner"], Learner)
-    assert names["inner_state"].capture()
+    assert names["learner"]._exchange.snapshots.records_parts
 
 
 def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, monkeypatch):

@@ -161,6 +161,18 @@ def test_fixed_weights_are_not_saved(tmp_path):
     assert "1.weight" not in load_training_state(tmp_path / FILE).model
 
 
+def test_buffers_that_are_sparse_or_grow_cost_no_other_state(tmp_path):
+    for local_step in (0, 1):
+        model = make_model()
+        model.register_buffer("graph", torch.eye(3).to_sparse())
+        model.register_buffer("cache", torch.zeros(0))
+        model.register_buffer("count", torch.zeros(()))
+        with started(tmp_path, model) as (learner, step):
+            assert learner.local_step == model.count == local_step
+            model.cache, model.count = torch.ones(5), model.count + 1
+            step()
+
+
 def test_an_object_that_cannot_be_saved_costs_no_other_state(tmp_path, caplog):
     stateful = {"bad": Holder({"x": object()}), "good": Holder({"x": np.arange(3)})}
     with started(tmp_path, stateful=stateful) as (_, step):

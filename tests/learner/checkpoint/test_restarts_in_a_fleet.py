@@ -152,6 +152,18 @@ async def test_weights_that_were_swapped_after_the_loop_are_not_resumed(tmp_path
             assert flat(again.model).max() < 10
 
 
+async def test_a_learner_does_not_rejoin_another_run_of_the_same_name(tmp_path):
+    async with serving(settings=SETTINGS) as other, contextlib.AsyncExitStack() as first:
+        await trained(other, tmp_path, name="b")
+        fleet = await first.enter_async_context(serving(settings=SETTINGS))
+        async with Script(fleet, tmp_path) as script:
+            await script.rounds(2)
+            script.learner._search.leadership.add_addresses([other.address])
+            await first.aclose()
+            with pytest.raises(DilocoError, match="RUN_MISMATCH"):
+                await script.rounds(100)
+
+
 async def test_two_runs_in_one_folder_keep_their_own_checkpoints(tmp_path):
     async with serving(settings=SETTINGS) as one, serving(settings=SETTINGS) as two:
         num_steps = [0, 0]
