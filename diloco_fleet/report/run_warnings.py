@@ -38,7 +38,7 @@ class RunWarning:
 
     @property
     def is_problem(self) -> bool:
-        """False for a stall that ended, which may have been a long evaluation."""
+        """False for a stall that ended, which may have been a slow save."""
         return not (self.resolved and self.reason == Reason.STALLED)
 
     def __str__(self) -> str:

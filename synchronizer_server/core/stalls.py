@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -23,7 +24,7 @@ class StallDetector:
     """Times each connected learner's pause since its last step. All times are in seconds.
 
     A pause is judged only when a heartbeat arrives, so a dead process or a broken link is never a
-    stall. A pause that ended, such as an evaluation, raises that learner's limit to twice its
+    stall. A pause that ended, such as a slow save, raises that learner's limit to twice its
     length.
 
     Args:
@@ -41,13 +42,17 @@ class StallDetector:
             progress.longest_pause_s = max(progress.longest_pause_s, now - progress.stepped_at)
         progress.stepped_at, progress.has_stepped, progress.is_stalled = now, True, False
 
-    def on_heartbeat(self, learner_id: str, step_s: float | None, now: float) -> bool:
+    def on_heartbeat(
+        self, learner_id: str, step_s: float | None, now: float, idle_s: float = math.inf
+    ) -> bool:
         """Judges a learner's current pause. Returns True if a stall begins.
 
         Args:
             learner_id: the learner.
             step_s: the usual duration of its steps; None until it has reported two.
             now: the time of the heartbeat.
+            idle_s: the learner's own measure of its pause, which leaves out evaluations and
+                intended pauses. A learner before release 0.3.0 sends none.
         """
         progress = self._learners.setdefault(learner_id, _Progress(now))
         if progress.is_stalled or not self._stall_after_s:
@@ -57,7 +62,7 @@ class StallDetector:
         else:
             usual_s = max(_USUAL_STEPS * step_s, _LONGEST_PAUSES * progress.longest_pause_s)
             limit_s = max(usual_s, self._stall_after_s)
-        progress.is_stalled = now - progress.stepped_at >= limit_s
+        progress.is_stalled = min(now - progress.stepped_at, idle_s) >= limit_s
         return progress.is_stalled
 
     def stalled_s(self, learner_id: str, now: float) -> float:

@@ -259,20 +259,9 @@ class SynchronizerCore:
                 self._seeding.on_forbidden(event)
             case ev.DrainStarted():
                 self.state.draining = True
-            case (
-                ev.RecoveryAsked()
-                | ev.DonationProgressed()
-                | ev.DonationFailed()
-                | ev.RecoveryEnded()
-            ):
+            case _ if isinstance(event, ev.RecoveryEvent):
                 self._recoveries.take(event, now)
-            case (
-                ev.SnapshotWanted()
-                | ev.SnapshotProgressed()
-                | ev.SnapshotRecorded()
-                | ev.SnapshotKept()
-                | ev.SnapshotFailed()
-            ):
+            case _ if isinstance(event, ev.SnapshotEvent):
                 self.snapshots.take(event, now)
             case ev.LearnerJoined() | ev.StreamOpened() | ev.StreamClosed() | ev.LearnerLeft():
                 self._membership(event, now)

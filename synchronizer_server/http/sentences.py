@@ -69,6 +69,7 @@ _SENTENCES: Final[Mapping[str, Callable[[Fields], Sentence | None]]] = {
     "quarantine": _quarantine,
     "snapshot": _snapshot,
     "persist_failed": _persist_failed,
+    "damped": lambda _: ("run", "damped a round with unusually long pushes or few learners"),
     "fault": lambda x: ("run", x["text"]),
     "warning": lambda x: (x["subject"], f"{x['reason']}: {x['message']}"),
     "warning_resolved": lambda x: (x["subject"], f"{x['reason']} is resolved"),

@@ -54,22 +54,22 @@ class HealthMonitor:
         self._spike_seen_step = 0
         self._published_at: float | None = None
 
-    def on_report(self, event: ev.StepReported | ev.Heard) -> None:
-        """Takes a step or a heartbeat that the core has just handled."""
-        state = self._state
-        learner = state.roster.current(event.learner_id, event.incarnation)
-        if learner is None or not learner.live or not state.seeded or state.complete:
+    def on_step(self, event: ev.StepReported) -> None:
+        """Takes a step that the core has just handled."""
+        learner, name = self._training_learner(event), event.learner_id
+        if learner is None or event.num_steps <= 0:
             return
-        name = learner.learner_id
-        if isinstance(event, ev.Heard):
-            if self.stalls.on_heartbeat(name, learner.step_s, state.now):
-                self._warn_of_stall(learner)
-        elif event.num_steps > 0:
-            self.stalls.on_step(name, state.now)
-            self._warnings.resolve(Reason.STALLED, name)
-            if event.loss is not None:
-                self._judge.observe(name, event.loss)
-            self._apply_verdict(learner)
+        self.stalls.on_step(name, self._state.now)
+        self._warnings.resolve(Reason.STALLED, name)
+        if event.loss is not None:
+            self._judge.observe(name, event.loss)
+        self._apply_verdict(learner)
+
+    def on_heartbeat(self, event: ev.Heard, idle_s: float) -> None:
+        """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
+        learner, now = self._training_learner(event), self._state.now
+        if learner and self.stalls.on_heartbeat(event.learner_id, learner.step_s, now, idle_s):
+            self._warn_of_stall(learner)
 
     def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
         """Takes a warning that a learner sent."""
@@ -113,6 +113,12 @@ class HealthMonitor:
             self._spike = None
             self._warnings.resolve(Reason.LOSS_SPIKE, _FLEET)
 
+    def _training_learner(self, event: ev.StepReported | ev.Heard) -> Learner | None:
+        """Returns the sender if it is expected to train now."""
+        state = self._state
+        learner = state.roster.current(event.learner_id, event.incarnation)
+        return learner if learner and learner.live and state.seeded and not state.complete else None
+
     def _apply_verdict(self, learner: Learner) -> None:
         state, name = self._state, learner.learner_id
         divergence = self._judge.divergence(name)
@@ -147,9 +153,9 @@ class HealthMonitor:
         self._warnings.warn(
             Reason.STALLED,
             name,
-            f"it sends heartbeats, but has not stepped for "
-            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. Unless it is evaluating or "
-            "saving, see the thread stacks in its log and restart it",
+            "it sends heartbeats, but has not stepped for "
+            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. See the thread stacks in its "
+            "log and restart it, or put an intended pause inside `with learner.paused():`",
         )
 
     def _warn_of_spike(self, spike: Spike) -> None:

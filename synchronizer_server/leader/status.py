@@ -158,6 +158,7 @@ def _learner(
     position: tuple[int, int],
 ) -> pb.LearnerStatus:
     totals = engine.totals
+    stalled_s = engine.health.stalls.stalled_s(learner.learner_id, now)
     return pb.LearnerStatus(
         learner_id=learner.learner_id,
         incarnation=incarnation_to(learner.incarnation),
@@ -165,7 +166,7 @@ def _learner(
         shard=learner.shard,
         local_step=learner.local_step,
         loss=learner.loss,
-        tokens_per_second=learner.tokens_per_second if learner.live else 0.0,
+        tokens_per_second=learner.tokens_per_second if learner.live and not stalled_s else 0.0,
         versions_behind=_versions_behind(published, learner),
         heard_seconds_ago=max(now - learner.last_seen_at, 0.0),
         bytes_up=totals.bytes_up[learner.learner_id],
@@ -181,7 +182,7 @@ def _learner(
         tokens_processed=learner.num_tokens,
         quarantine=learner.quarantine,
         protocol_version=learner.protocol,
-        stalled_seconds=engine.health.stalls.stalled_s(learner.learner_id, now),
+        stalled_seconds=stalled_s,
         recent_loss=median_low(learner.recent_losses) if learner.recent_losses else None,
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 
 from decoupled_diloco.errors import reason_of
@@ -66,8 +67,12 @@ async def _read(
                 engine.deps.tape.reported(stream.learner_id, stream.incarnation, request.inner_step)
             for message in (request.inner_step, request.heartbeat):
                 engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
-            if isinstance(event, ev.StepReported | ev.Heard):
-                engine.health.on_report(event)
+            if isinstance(event, ev.StepReported):
+                engine.health.on_step(event)
+            elif isinstance(event, ev.Heard):
+                beat = request.heartbeat
+                idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf
+                engine.health.on_heartbeat(event, idle_s)
     except Exception as error:
         stream.close(error)
     else:

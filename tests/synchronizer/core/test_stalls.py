@@ -32,6 +32,13 @@ def test_pause_that_ended_raises_the_limit():
     assert stalls_at(detector, 0.1, since=100) == [300]
 
 
+def test_evaluation_is_no_stall_until_it_hangs():
+    detector = StallDetector(60.0)
+    detector.on_step("a", 0.0)
+    assert not detector.on_heartbeat("a", 0.1, 3600.0, idle_s=0.25)
+    assert detector.on_heartbeat("a", 0.1, 3660.0, idle_s=60.0)
+
+
 def test_slow_start_does_not_raise_the_limit():
     detector = StallDetector(60.0)
     detector.on_heartbeat("a", None, 0.0)

@@ -117,6 +117,7 @@ async def test_learner_with_only_heartbeats_is_stalled_until_it_steps():
             while not (await fleet.status()).learners[0].stalled_seconds:
                 await a.send_report(heartbeat=pb.Heartbeat())
         assert await warnings_of(fleet) == [("STALLED", "a", False)]
+        assert (await fleet.status()).learners[0].tokens_per_second == 0.0
         assert 'diloco_stalled{learner="a"} 1.0' in metrics_of(fleet)
         await report_losses(fleet, {a: 2.4}, 1)
         assert await warnings_of(fleet) == [("STALLED", "a", True)]
