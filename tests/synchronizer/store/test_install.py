@@ -249,10 +249,12 @@ def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str])
 
 @settings(max_examples=60)
 @given(steps=STEPS)
-def test_any_sequence_of_leading_and_following_keeps_the_newest_cut(steps: list[str]) -> None:
+def test_any_sequence_of_leading_and_following_keeps_the_newest_cut(
+    tmp_path_factory, steps: list[str]
+) -> None:
     memory = MemoryStore()
     play(memory, lambda: memory, steps)
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as scratch:
         opened = [open_disk(Path(scratch), durability="standby")]
 
         def restart() -> RoundStore:

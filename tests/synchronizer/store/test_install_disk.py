@@ -177,11 +177,11 @@ def advanced(record: RoundRecord, how: str) -> RoundRecord:
 @settings(max_examples=40)
 @given(steps=st.lists(st.tuples(ADVANCE, CRASH), max_size=8), data=st.data())
 def test_a_standby_that_crashes_again_and_again_ends_with_the_leaders_cut(
-    steps: list[tuple[str, tuple[str, int, bool]]], data: st.DataObject
+    tmp_path_factory, steps: list[tuple[str, tuple[str, int, bool]]], data: st.DataObject
 ) -> None:
     durability = data.draw(st.sampled_from(["disk", "standby"]))
     tip = seed()[0]
-    with tempfile.TemporaryDirectory() as scratch:
+    with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as scratch:
         store, held = open_disk(Path(scratch), durability), None
         for how, (operation, at, after_effect) in steps:
             tip = advanced(tip, how)
