@@ -14,7 +14,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
-from diloco_fleet.local.prepare import with_corpus, write_run
+from diloco_fleet.local.prepare import with_corpus, with_corpus_hash, write_run
 from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
@@ -42,9 +42,16 @@ _NEWER_DEFAULTS: Final = frozenset(
     type=click.Path(path_type=Path),
     help="TOML file with sections [run], [trainer] and [fleet] [default: the run's config.toml]",
 )
+@click.option(
+    "--settings-only",
+    is_flag=True,
+    help="for a synchronizer: write no corpus if --data is a prepared one or corpus_hash is set",
+)
 @click_options(RunSettings, include=("data_mode",))
 @corpus_options
-def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: object) -> None:
+def command(
+    run_dir: Path, key_file: Path | None, config: Path | None, settings_only: bool, **flags: object
+) -> None:
     """Prepare a run directory for a fleet that `diloco run` does not start.
 
     Writes the corpus, config.toml (all settings), and synchronizer.toml and trainer.json for
@@ -64,10 +71,10 @@ def command(run_dir: Path, key_file: Path | None, config: Path | None, **flags: 
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     with hold_run(files):
-        resolved = with_corpus(files, resolved)
+        resolved = (with_corpus_hash if settings_only else with_corpus)(files, resolved)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
-            files.synchronizer_config.write_text(_synchronizer_toml(resolved), encoding="utf-8")
+            write_file(files.synchronizer_config, _synchronizer_toml(resolved))
             if resolved.command:  # The synchronizer's command line stays the same.
                 write_file(files.trainer, "")
         if key_file is not None:

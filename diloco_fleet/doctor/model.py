@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection
 from pathlib import Path
+from typing import Final
 
 import torch
 from torch import nn
@@ -16,8 +18,20 @@ from decoupled_diloco.v1.admin_pb2 import GetRunResponse
 from diloco_fleet.doctor.findings import Check, Finding, failed, skipped
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.setup import setup_of
+from learner_client.train.tokens.cache import CachedTokens
+
+_READ_S: Final = 20.0
 
 Factory = Callable[[], nn.Module]
+
+
+def _read_both_ends(tokens: CachedTokens) -> None:
+    """Shows that the shards of an indexed corpus can be read from this machine."""
+    deadline, ends = time.monotonic() + _READ_S, [range(1), range(len(tokens) - 1, len(tokens))]
+    if tokens.read(ends, lambda: time.monotonic() > deadline) is None:
+        raise DilocoError(
+            Reason.UNAVAILABLE, "the storage of the corpus's shards does not answer; check it"
+        )
 
 
 def check_data(run: RunSettings, folder: Path) -> tuple[Finding, Factory | None]:
@@ -26,6 +40,8 @@ def check_data(run: RunSettings, folder: Path) -> tuple[Finding, Factory | None]
         return skipped(Check.DATA, "the data of your own training loop cannot be checked"), None
     try:
         setup = setup_of(run, folder)
+        if isinstance(tokens := setup.corpus.train, CachedTokens):
+            _read_both_ends(tokens)
     except DilocoError as error:
         return failed(Check.DATA, error, "copy the run's data folder to --run-dir"), None
     if not setup.trainer.corpus_hash:

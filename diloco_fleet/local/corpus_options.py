@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import click
 
-from decoupled_diloco.config.loading import CommandT, click_options
+from decoupled_diloco.config.fields import toml_value
+from decoupled_diloco.config.loading import CommandT, click_options, read_section
 from decoupled_diloco.errors import Reason, UsageError
-from diloco_fleet.local.settings import FleetSettings
+from diloco_fleet.local.settings import SECTIONS, FleetSettings, Resolved, stored_fleet
+from learner_client.train.corpus import CorpusInfo
+from learner_client.train.sources.streams import without_credentials
 
 _OF_TRAINER: Final = {
     "model": "Hugging Face architecture to train instead of a preset: a name on the hub, a folder "
@@ -18,7 +23,12 @@ _OF_TRAINER: Final = {
     "tokenizer": "bytes, or a Hugging Face tokenizer: a name on the hub, a folder or a "
     "tokenizer.json [default: bytes, or the model's own]",
 }
-_OF_FLEET: Final = ("data", "text_field", "max_bad_fraction")
+READING: Final = (
+    *("data_weights", "held_out_data", "text_field"),
+    *("token_dtype", "max_bad_fraction", "corpus_format"),
+)
+"""The settings of ``[fleet]`` that say how the sources are read."""
+_OF_FLEET: Final = ("data", *READING)
 CORPUS_FLAGS: Final = (*_OF_TRAINER, *_OF_FLEET)
 
 
@@ -39,6 +49,49 @@ def refuse_on_resume(flags: Mapping[str, object]) -> None:
                 f"{_flag(name)} cannot be given with --resume: a run keeps its corpus and its "
                 "model; begin a new run",
             )
+
+
+def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
+    """Returns the settings with the values under which the run's corpus was written.
+
+    A variable or a file that differs gets a warning, because containers repeat them at each start.
+
+    Args:
+        resolved: the settings that are given now.
+        stored: the run's config.toml, which an interrupted preparation has not written.
+        info: the corpus that the run keeps.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT for a flag that differs.
+    """
+    used: dict[tuple[str, str], object] = {}
+    sources = tuple(map(without_credentials, resolved.fleet.value.data))
+    if stored.is_file():
+        fleet = stored_fleet(stored)
+        used = {("fleet", name): getattr(fleet, name) for name in _OF_FLEET}
+        trainer = read_section(stored, "trainer", SECTIONS["trainer"], SECTIONS)
+        used["trainer", "tokenizer"] = trainer.get("tokenizer", resolved.trainer.value.tokenizer)
+    elif sources and sources != info.sources:
+        used["fleet", "data"] = info.sources
+    for (section, name), value in used.items():
+        loaded = getattr(resolved, section)
+        if getattr(loaded.value, name) == value:
+            continue
+        kept = f"the run keeps its corpus, made with {name} = {toml_value(value)}"
+        kept = without_credentials(kept)
+        if (origin := loaded.origins[name]) == "flag":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, f"{_flag(name)} differs, but {kept}; use a new --run-dir"
+            )
+        warnings = [] if origin == "default" else [f"warning: {name} is ignored: {kept}"]
+        loaded = dataclasses.replace(
+            loaded,
+            value=dataclasses.replace(loaded.value, **{name: value}),
+            origins={**loaded.origins, name: "file"},
+        )
+        notes = (*resolved.notes, *warnings)
+        resolved = dataclasses.replace(resolved, notes=notes, **{section: loaded})
+    return resolved
 
 
 def _flag(name: str) -> str:

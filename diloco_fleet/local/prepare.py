@@ -10,12 +10,15 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors, write_file
+from decoupled_diloco.text import printable
+from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved
 from diloco_fleet.run_files import RunFiles
 from learner_client.train.corpus import describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.model_config import model_for
+from learner_client.train.prepared import prepared_info
 
 
 @contextmanager
@@ -76,6 +79,7 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     notes = []
     if files.data.exists():
         info = open_corpus(files.data, trainer.corpus_hash).info
+        resolved = as_prepared(resolved, files.config, info)
         notes.append("the run keeps the corpus that it has")
     else:
         with reading_progress() as on_progress:
@@ -83,16 +87,29 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
                 trainer,
                 fleet.data,
                 files.data,
-                text_field=fleet.text_field,
-                max_bad_fraction=fleet.max_bad_fraction,
                 on_progress=on_progress,
+                **{name: getattr(fleet, name) for name in READING},
             )
     model_for(trainer, info, files.data)  # rejects a model that does not fit its data
     notes += describe_sources(files.data, info)
     resolved = dataclasses.replace(
-        resolved, notes=(*resolved.notes, *(f"data: {x}" for x in notes))
+        resolved, notes=(*resolved.notes, *(f"data: {printable(x)}" for x in notes))
     )
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
+
+
+def with_corpus_hash(files: RunFiles, resolved: Resolved) -> Resolved:
+    """Like `with_corpus`, but writes none if the settings or a prepared corpus give its hash."""
+    run, trainer = resolved.run.value, resolved.trainer.value
+    if resolved.command or files.data.exists():
+        return with_corpus(files, resolved)
+    # A hash in the run's own file stems from the sources of an earlier call.
+    is_given = resolved.trainer.origins["corpus_hash"] != "file" or not files.config.exists()
+    if is_given and trainer.corpus_hash and (run.data_mode != "leases" or run.data_length):
+        return resolved
+    if info := prepared_info(resolved.fleet.value.data):
+        return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
+    return with_corpus(files, resolved)
 
 
 def check_stores(files: RunFiles, resolved: Resolved) -> None:

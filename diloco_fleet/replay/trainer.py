@@ -11,10 +11,9 @@ from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.run import Replayed
-from learner_client.data.leased_data import epoch_order
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
-from learner_client.train.data import ShardedBatches, batch_of
+from learner_client.train.data import ShardedBatches, batch_of, leased_order
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.loop import Batch, ScheduleClock
@@ -88,7 +87,9 @@ class _LeasedWindows:
         self._setup = setup
         self._num_samples = 0
         self._next = (-1, 0)
-        self._order: list[int] = []
+        self._window_at = leased_order(
+            setup.corpus, setup.trainer.sequence_length, setup.trainer.seed
+        )
 
     def next_batch(self) -> Batch:
         trainer = self._setup.trainer
@@ -96,11 +97,8 @@ class _LeasedWindows:
         return batch_of(self._setup.corpus, windows, trainer.sequence_length)
 
     def _window(self) -> int:
-        setup = self._setup
         epoch, position = self.places.pop(self._num_samples, self._next)
-        if epoch != self._next[0]:
-            self._order = epoch_order(setup.run.data_length, epoch=epoch, seed=setup.trainer.seed)
-        if position >= len(self._order):
+        if epoch < 0 or position >= self._setup.run.data_length:
             raise DilocoError(
                 Reason.NOT_REPLAYABLE,
                 "a learner trained on data that the tape does not name, so it used a custom "
@@ -108,7 +106,7 @@ class _LeasedWindows:
             )
         self._next = epoch, position + 1
         self._num_samples += 1
-        return self._order[position]
+        return self._window_at(epoch, position)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """A run's corpus: tokens that are written once, read by every learner and identified by hash.
 
-A corpus folder holds ``train.bin`` and ``held_out.bin`` (little-endian token ids),
-``corpus.json`` (see ``CorpusInfo``), ``sources.json`` (see ``Summary``) and the tokenizer's files.
+A corpus folder holds ``held_out.bin`` (little-endian token ids), ``corpus.json`` (see
+``CorpusInfo``), ``sources.json`` (see ``Summary``) and the tokenizer's files. A packed corpus has
+its training tokens in ``train.bin``. An indexed corpus refers to shards (see ``tokens.index``).
 A Hugging Face model adds ``model/`` (see ``architecture``). The folder appears whole or not at all.
 The hash covers tokens, tokenizer and format, not the paths.
 """
@@ -14,12 +15,11 @@ import json
 import os
 import platform
 import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -28,27 +28,24 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import fsync_path, storage_errors
 from learner_client.train.images import ImageShape
 from learner_client.train.python_docs import python_docs
-from learner_client.train.sources.listing import Listing, list_sources
-from learner_client.train.sources.reading import OnProgress, TokenReader, tokenizer_for
+from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.streams import without_credentials
-from learner_client.train.sources.summary import MAX_BAD_FRACTION, SUMMARY_FILE, load_summary
-from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE
-from learner_client.train.tokenizer import Tokenizer, load_tokenizer
+from learner_client.train.sources.summary import SUMMARY_FILE, load_summary
+from learner_client.train.tokenizer import BYTES, Tokenizer, load_tokenizer
+from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE, assemble
+from learner_client.train.tokens.cache import CACHE_MB, CachedTokens
+from learner_client.train.tokens.index import INDEX_FILE, ShardIndex
+from learner_client.train.tokens.parts import Part, Task, write_part
+from learner_client.train.tokens.plan import CorpusOptions, Plan, plan_corpus
+from learner_client.train.tokens.shards import DTYPES, dtype_for
+from learner_client.train.tokens.workers import OnProgress, parts_folder, run_tasks
 
-FORMAT_VERSION: Final = 1
-TRAIN_FILE: Final = "train.bin"
-HELD_OUT_FILE: Final = "held_out.bin"
+PACKED: Final = 1
+INDEXED: Final = 2
+"""The format versions. Releases up to 0.2.0 read only the first."""
 INFO_FILE: Final = "corpus.json"
 
-_ALL_FILE = "all.tmp"
-_HELD_OUT_PIECE = 4096
-_MAX_HELD_OUT_PIECES = 64
-_COPY_TOKENS = 1 << 22
-DTYPES: Final[dict[str, np.dtype[Any]]] = {
-    "uint8": np.dtype("<u1"),
-    "uint16": np.dtype("<u2"),
-    "uint32": np.dtype("<u4"),
-}
+_DEFAULT_SOURCE: Final = f"python-docs {platform.python_version()}"
 
 Tokens = npt.NDArray[np.unsignedinteger[Any]]
 
@@ -66,7 +63,7 @@ class CorpusInfo:
         tokenizer: ``Tokenizer.name`` of the tokenizer used; empty if the ids came without one.
         sources: a human-readable list of the text's sources.
         num_documents: records, plain text files and token shards that were read.
-        format_version: version of the folder's format.
+        format_version: `PACKED` or `INDEXED`.
         images: the image size, for an image corpus (see ``image_corpus``). The tokens are then the
             records' values, the vocabulary is the classes, and there is no tokenizer.
     """
@@ -79,7 +76,7 @@ class CorpusInfo:
     tokenizer: str
     sources: tuple[str, ...]
     num_documents: int
-    format_version: int = FORMAT_VERSION
+    format_version: int = PACKED
     images: ImageShape | None = None
 
     def num_samples(self, sequence_length: int) -> int:
@@ -100,13 +97,13 @@ class Corpus:
 
     Attributes:
         info: the contents of ``corpus.json``.
-        train: ``[num_tokens]`` token ids, a read-only memory map.
+        train: ``[num_tokens]`` token ids, a read-only memory map or the shards of an index.
         held_out: ``[num_held_out_tokens]`` token ids, a read-only memory map.
         folder: the corpus folder.
     """
 
     info: CorpusInfo
-    train: Tokens
+    train: Tokens | CachedTokens
     held_out: Tokens
     folder: Path
 
@@ -117,6 +114,10 @@ class Corpus:
             UsageError: see ``load_tokenizer``.
         """
         return load_tokenizer(self.info.tokenizer, self.folder)
+
+
+AddFiles = Callable[[Path, CorpusInfo, Tokenizer | None], None]
+"""Writes more into a corpus folder before it appears."""
 
 
 def num_windows(num_tokens: int, sequence_length: int) -> int:
@@ -130,48 +131,55 @@ def write_corpus(
     tokenizer: Tokenizer,
     *,
     sequence_length: int,
-    held_out_fraction: float = 0.05,
-    text_field: str = "text",
-    max_bad_fraction: float = MAX_BAD_FRACTION,
     on_progress: OnProgress | None = None,
-    add_files: Callable[[Path, CorpusInfo, Tokenizer | None], None] | None = None,
+    add_files: AddFiles | None = None,
+    **settings: Any,  # noqa: ANN401 - the fields of CorpusOptions
 ) -> CorpusInfo:
-    """Reads all sources and writes the corpus folder of a run.
-
-    The held-out tokens are pieces spread evenly over the text, so that they resemble it.
+    """Reads all sources and writes the corpus folder of a run. It continues an interrupted call.
 
     Args:
         sources: see ``list_sources``. If empty, the default corpus is used.
         destination: the folder to create; its parents are created too.
         tokenizer: makes the tokens. With the byte tokenizer, token shards set the vocabulary.
         sequence_length: tokens per training sequence, to refuse a text that is too short.
-        held_out_fraction: share of the tokens kept for evaluation, above 0 and below 1.
-        text_field: the field of a record that holds the text.
-        max_bad_fraction: share of the records that may be skipped.
         on_progress: called as the files are read.
         add_files: writes more into the folder before it appears.
+        **settings: see `CorpusOptions`.
 
     Raises:
-        UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY (see ``list_sources`` and
-            ``TokenReader``); CONFIG_INVALID for a fraction out of range; CONFIG_CONFLICT when
-            ``destination`` already holds something.
-        DilocoError: DISK_FULL, STORAGE_FAILED.
+        UsageError: as ``plan_corpus`` and ``TokenReader``; CONFIG_CONFLICT when ``destination``
+            already holds something.
+        DilocoError: DISK_FULL, STORAGE_FAILED, UNAVAILABLE.
     """
-    if not 0.0 < held_out_fraction < 1.0:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"held-out fraction {held_out_fraction} is not between 0 and 1; 0.05 is usual",
-        )
-    listing = list_sources(sources, text_field)
-    used = tokenizer_for(listing, tokenizer)
-    reader = TokenReader(
-        used, text_field=text_field, max_bad_fraction=max_bad_fraction, on_progress=on_progress
+    options = CorpusOptions(**settings)
+    plan = plan_corpus(sources, options)
+    tasks = [*plan.train, *plan.held_out]
+    used = _tokenizer_for(tasks, tokenizer) if sources else tokenizer
+    reading = Reading(
+        tokenizer=used, text_field=options.text_field, max_bad_fraction=options.max_bad_fraction
     )
-    with new_corpus(destination) as building:
-        unsplit = _write_tokens(building, sources, reader, listing, used)
-        num_held_out = _num_held_out(unsplit, held_out_fraction, sequence_length)
-        info = _split(building, unsplit, num_held_out)
-        reader.summary.save(building)
+    names = tuple(map(without_credentials, sources)) or (_DEFAULT_SOURCE,)
+    with parts_folder(destination, tasks) as scratch, new_corpus(destination) as building:
+        parts = [] if sources else [_default_part(reading, scratch)]
+        parts += run_tasks(tasks, reading, scratch, on_progress or (lambda *_: None))
+        _summarize(plan, parts, names, options.max_bad_fraction)
+        vocab_size = used.vocab_size if used else 1 + max(x.highest for x in parts)
+        dtype, fraction = dtype_for(vocab_size), options.held_out_fraction
+        sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
+        _check_length(*sizes, sequence_length)
+        info = CorpusInfo(
+            hash="",
+            num_tokens=sizes[0],
+            num_held_out_tokens=sizes[1],
+            vocab_size=vocab_size,
+            dtype=dtype,
+            tokenizer=used.name if used else "",
+            sources=names,
+            num_documents=plan.summary.num_documents,
+            format_version=INDEXED if plan.is_indexed else PACKED,
+        )
+        info = describe(building, info)
+        plan.summary.save(building)
         if used:
             used.save(building)
         if add_files:
@@ -185,7 +193,9 @@ def new_corpus(destination: Path) -> Iterator[Path]:
     with storage_errors(destination, "writing"):
         _refuse_occupied(destination)
         destination.parent.mkdir(parents=True, exist_ok=True)
-        building = Path(tempfile.mkdtemp(prefix=f".{destination.name}.", dir=destination.parent))
+        building = destination.with_name(f".{destination.name}.new")
+        shutil.rmtree(building, ignore_errors=True)  # A killed process leaves it behind.
+        building.mkdir()
         try:
             yield building
             _publish(building, destination)
@@ -204,53 +214,44 @@ def _refuse_occupied(destination: Path) -> None:
         )
 
 
-def dtype_for(vocab_size: int) -> str:
-    """Returns the smallest of `DTYPES` that holds ``vocab_size`` ids."""
-    return "uint8" if vocab_size <= 1 << 8 else "uint16" if vocab_size <= 1 << 16 else "uint32"
-
-
-def _write_tokens(
-    building: Path,
-    sources: Sequence[str],
-    reader: TokenReader,
-    listing: Listing,
-    tokenizer: Tokenizer | None,
-) -> CorpusInfo:
-    """Writes all tokens to one file, and describes them as if none were held out."""
-    names = tuple(map(without_credentials, sources))
-    if sources:
-        chunks = reader.read_files(listing)
-    else:
-        names = (f"python-docs {platform.python_version()}",)
-        chunks = reader.read_texts(names[0], python_docs())
-    dtype = dtype_for(tokenizer.vocab_size if tokenizer else MAX_VOCAB_SIZE)
-    num_tokens = highest = 0
-    with (building / _ALL_FILE).open("wb") as file:
-        for ids in chunks:
-            file.write(ids.astype(DTYPES[dtype], copy=False).data)
-            num_tokens, highest = num_tokens + len(ids), max(highest, int(ids.max(initial=0)))
-    return CorpusInfo(
-        hash="",
-        num_tokens=num_tokens,
-        num_held_out_tokens=0,
-        vocab_size=tokenizer.vocab_size if tokenizer else highest + 1,
-        dtype=dtype,
-        tokenizer=tokenizer.name if tokenizer else "",
-        sources=names,
-        num_documents=reader.summary.num_documents,
-    )
-
-
-def _num_held_out(info: CorpusInfo, held_out_fraction: float, sequence_length: int) -> int:
-    """Returns how many tokens to hold out; refuses a text too short to train on the rest."""
-    num_all = info.num_tokens
-    if num_all == 0:
+def _tokenizer_for(tasks: Sequence[Task], tokenizer: Tokenizer) -> Tokenizer | None:
+    """Returns the tokenizer of the corpus, or None for ids whose tokenizer is not named."""
+    entries = [entry for task in tasks for entry in task.entries]
+    with_ids = [x.file.name for x in entries if x.holds_ids]
+    if not with_ids or tokenizer.name != BYTES:
+        return tokenizer
+    if len(with_ids) < len(entries):
         raise UsageError(
-            Reason.DATA_EMPTY,
-            f"no text in {', '.join(info.sources)}; give files that are not empty",
+            Reason.CONFIG_CONFLICT,
+            f"{with_ids[0]} holds token ids and other sources hold text; give the --tokenizer "
+            "that wrote the ids, so that both use one vocabulary",
         )
-    num_held_out = max(2, round(num_all * held_out_fraction))
-    if num_all - num_held_out < sequence_length + 1:
+    return None
+
+
+def _default_part(reading: Reading, scratch: Path) -> Part:
+    reader = TokenReader(reading)
+    chunks = reader.read_texts(_DEFAULT_SOURCE, python_docs())
+    return write_part(reader, chunks, scratch / "default.npy", reading.vocab_size)
+
+
+def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: float) -> None:
+    """Completes the plan's summary, and refuses data that is bad or empty as a whole."""
+    for part in parts:
+        plan.summary.extend(part.summary)
+    plan.summary.check_bad_records(max_bad)
+    train = [x.shard for x in parts[: len(parts) - len(plan.held_out)]]
+    if not any(x.num_tokens for x in train):
+        raise UsageError(
+            Reason.DATA_EMPTY, f"no text in {', '.join(names)}; give files that are not empty"
+        )
+    if count := sum(not x.is_in_folder for x in train):
+        plan.summary.notes.append(f"shards that learners read in place, so keep them: {count:,}")
+
+
+def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> None:
+    if num_tokens < sequence_length + 1:
+        num_all = num_tokens + num_held_out
         raise UsageError(
             Reason.DATA_EMPTY,
             f"the text is too short: {num_all} tokens, of which {num_held_out} are held out; "
@@ -258,48 +259,20 @@ def _num_held_out(info: CorpusInfo, held_out_fraction: float, sequence_length: i
             "give more text or lower sequence_length",
             num_tokens=num_all,
         )
-    return num_held_out
-
-
-def _split(building: Path, info: CorpusInfo, num_held_out: int) -> CorpusInfo:
-    """Cuts all tokens into ``train.bin`` and ``held_out.bin`` and writes ``corpus.json``."""
-    tokens = np.memmap(building / _ALL_FILE, dtype=DTYPES[info.dtype], mode="r")
-    num_all, dtype = len(tokens), dtype_for(info.vocab_size)
-    num_pieces = min(max(num_held_out // _HELD_OUT_PIECE, 1), _MAX_HELD_OUT_PIECES)
-    with (
-        (building / TRAIN_FILE).open("wb") as train,
-        (building / HELD_OUT_FILE).open("wb") as held_out,
-    ):
-        for index in range(num_pieces):
-            start, stop = num_all * index // num_pieces, num_all * (index + 1) // num_pieces
-            share = num_held_out * (index + 1) // num_pieces - num_held_out * index // num_pieces
-            _copy(tokens[start : stop - share], train, dtype)
-            _copy(tokens[stop - share : stop], held_out, dtype)
-    del tokens
-    (building / _ALL_FILE).unlink()
-    info = dataclasses.replace(
-        info, dtype=dtype, num_tokens=num_all - num_held_out, num_held_out_tokens=num_held_out
-    )
-    return describe(building, info)
-
-
-def _copy(tokens: Tokens, file: IO[bytes], dtype: str) -> None:
-    for start in range(0, len(tokens), _COPY_TOKENS):
-        file.write(tokens[start : start + _COPY_TOKENS].astype(DTYPES[dtype], copy=False).data)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:
-    """Writes ``corpus.json`` beside the two files; returns ``info`` with their hash."""
-    info = dataclasses.replace(info, hash=_hash(building, info))
+    """Writes ``corpus.json`` beside the tokens; returns ``info`` with their hash."""
+    info = dataclasses.replace(info, hash=_hash(building, info, _index_of(building, info)))
     (building / INFO_FILE).write_text(info.to_json(), encoding="utf-8")
     return info
 
 
-def _hash(folder: Path, info: CorpusInfo) -> str:
+def _hash(folder: Path, info: CorpusInfo, index: ShardIndex | None) -> str:
     header = [info.format_version, info.tokenizer, info.dtype, info.vocab_size, info.num_tokens]
     header += dataclasses.astuple(info.images) if info.images else ()
-    digest = hashlib.sha256(json.dumps(header).encode())
-    for name in (TRAIN_FILE, HELD_OUT_FILE):
+    digest = hashlib.sha256(json.dumps(header).encode() + (index.identity() if index else b""))
+    for name in (HELD_OUT_FILE,) if index else (TRAIN_FILE, HELD_OUT_FILE):
         with (folder / name).open("rb") as file:
             while chunk := file.read(1 << 20):
                 digest.update(chunk)
@@ -315,12 +288,15 @@ def _publish(building: Path, destination: Path) -> None:
     fsync_path(destination.parent)
 
 
-def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
-    """Opens a corpus folder and verifies every byte of it.
+def open_corpus(
+    folder: Path, expected_hash: str | None = None, *, cache_mb: float = CACHE_MB
+) -> Corpus:
+    """Opens and verifies a corpus folder. The shards of an index are verified as they are read.
 
     Args:
         folder: a folder that ``write_corpus`` wrote.
         expected_hash: the run's corpus hash. None or empty skips the comparison.
+        cache_mb: memory for the blocks of an indexed corpus, in MB.
 
     Raises:
         UsageError: DATA_MISSING when the folder or a file of it is missing, DATA_MISMATCH when
@@ -328,18 +304,11 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
         DilocoError: STORAGE_FAILED.
     """
     info = read_info(folder)
-    arrays: list[Tokens] = []
-    for name, count in ((TRAIN_FILE, info.num_tokens), (HELD_OUT_FILE, info.num_held_out_tokens)):
-        try:
-            size = (folder / name).stat().st_size
-        except OSError as error:
-            raise _missing(folder, name) from error
-        if size != count * DTYPES[info.dtype].itemsize:
-            raise _damaged(folder, f"{name} has {size} bytes where {count} tokens are recorded")
-        with storage_errors(folder / name, "reading"):
-            arrays.append(np.memmap(folder / name, dtype=DTYPES[info.dtype], mode="r"))
+    index = _index_of(folder, info)
+    train = index or _mapped(folder, TRAIN_FILE, info.dtype, info.num_tokens)
+    held_out = _mapped(folder, HELD_OUT_FILE, info.dtype, info.num_held_out_tokens)
     with storage_errors(folder, "reading"):
-        found_hash = _hash(folder, info)
+        found_hash = _hash(folder, info, index)
     if found_hash != info.hash:
         raise _damaged(folder, "its tokens do not have the recorded hash")
     if expected_hash and info.hash != expected_hash:
@@ -349,7 +318,28 @@ def open_corpus(folder: Path, expected_hash: str | None = None) -> Corpus:
             "every learner of a run trains on the same corpus: copy the run's corpus folder here",
             path=folder,
         )
-    return Corpus(info=info, train=arrays[0], held_out=arrays[1], folder=folder)
+    tokens = CachedTokens(train, cache_mb) if isinstance(train, ShardIndex) else train
+    return Corpus(info=info, train=tokens, held_out=held_out, folder=folder)
+
+
+def _index_of(folder: Path, info: CorpusInfo) -> ShardIndex | None:
+    try:
+        return ShardIndex.load(folder) if info.format_version == INDEXED else None
+    except OSError as error:
+        raise _missing(folder, INDEX_FILE) from error
+    except ValueError as error:
+        raise _damaged(folder, f"{INDEX_FILE} is not a list of shards") from error
+
+
+def _mapped(folder: Path, name: str, dtype: str, count: int) -> Tokens:
+    try:
+        size = (folder / name).stat().st_size
+    except OSError as error:
+        raise _missing(folder, name) from error
+    if size != count * DTYPES[dtype].itemsize:
+        raise _damaged(folder, f"{name} has {size} bytes where {count} tokens are recorded")
+    with storage_errors(folder / name, "reading"):
+        return np.memmap(folder / name, dtype=DTYPES[dtype], mode="r")
 
 
 def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
@@ -373,13 +363,15 @@ def describe_sources(folder: Path, info: CorpusInfo) -> list[str]:
 def read_info(folder: Path) -> CorpusInfo:
     """Reads ``corpus.json`` without verifying the tokens. Raises like `open_corpus`."""
     try:
-        text = (folder / INFO_FILE).read_text(encoding="utf-8")
-    except UnicodeDecodeError as error:
-        raise _damaged(folder, f"{INFO_FILE} is not text") from error
+        return parse_info((folder / INFO_FILE).read_bytes(), folder)
     except OSError as error:
         raise _missing(folder, INFO_FILE) from error
+
+
+def parse_info(content: bytes, folder: Path | str) -> CorpusInfo:
+    """Parses the ``corpus.json`` of a folder. Raises UsageError (DATA_MISMATCH)."""
     try:
-        values = json.loads(text)
+        values = json.loads(content)
         images = ImageShape(**values["images"]) if "images" in values else None
         info = CorpusInfo(**{**values, "sources": tuple(values["sources"]), "images": images})
         counts = (info.num_tokens, info.num_held_out_tokens, info.vocab_size)
@@ -388,10 +380,8 @@ def read_info(folder: Path) -> CorpusInfo:
         raise _damaged(folder, f"{INFO_FILE} is not the description of a corpus") from error
     if not well_formed:
         raise _damaged(folder, f"{INFO_FILE} holds invalid values")
-    if info.format_version != FORMAT_VERSION:
-        raise _damaged(
-            folder, f"format {info.format_version} is not format {FORMAT_VERSION} of this version"
-        )
+    if info.format_version not in (PACKED, INDEXED):
+        raise _damaged(folder, f"format {info.format_version} is unknown to this version")
     return info
 
 
@@ -403,7 +393,7 @@ def _missing(folder: Path, name: str) -> UsageError:
     )
 
 
-def _damaged(folder: Path, why: str) -> UsageError:
+def _damaged(folder: Path | str, why: str) -> UsageError:
     return UsageError(
         Reason.DATA_MISMATCH,
         f"corpus {folder} is damaged: {why}; write it again from its sources",

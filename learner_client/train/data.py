@@ -9,10 +9,13 @@ and every window appears once per epoch.
 
 With leased data there are no shards. Each epoch shuffles all windows, and leases are ranges of that
 order.
+
+An indexed corpus has an order of its own in both modes; see ``tokens.mixture``.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Final
 
@@ -23,8 +26,11 @@ from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import LeasedData
+from learner_client.data.order import SampleOrder
 from learner_client.train.corpus import Corpus, Tokens, num_windows
 from learner_client.train.images import ImageShape
+from learner_client.train.tokens.cache import CachedTokens
+from learner_client.train.tokens.mixture import Mixture
 
 _GEOMETRY: Final = ("shard", "num_shards", "batch_size", "sequence_length", "seed", "num_windows")
 
@@ -124,6 +130,15 @@ class ShardedBatches:
         self._seed = seed
         self._num_windows = len(range(shard, num_all, num_shards))
         self._order: tuple[int, npt.NDArray[np.int64]] = (-1, np.empty(0, dtype=np.int64))
+        self._mixture = None
+        if isinstance(corpus.train, CachedTokens):
+            self._mixture = Mixture(
+                corpus.train,
+                sequence_length=sequence_length,
+                seed=seed,
+                shard=shard,
+                num_shards=num_shards,
+            )
 
     @property
     def num_windows(self) -> int:
@@ -141,9 +156,18 @@ class ShardedBatches:
         self.position += 1
         return batch_of(self._corpus, windows, self._sequence_length)
 
+    def next_batch_unless(self, give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
+        """Like `next_batch`, but returns None if ``give_up`` ends a wait for the storage."""
+        windows = self.windows_at(self.position)
+        batch = _batch_unless(self._corpus, windows, self._sequence_length, give_up)
+        self.position += batch is not None
+        return batch
+
     def windows_at(self, position: int) -> list[int]:
         """Returns the corpus-wide numbers of the windows in the batch at ``position``."""
         first = position * self._batch_size
+        if self._mixture:
+            return [self._mixture.window_at(x) for x in range(first, first + self._batch_size)]
         own = [
             int(self._epoch_order(index // self._num_windows)[index % self._num_windows])
             for index in range(first, first + self._batch_size)
@@ -223,18 +247,29 @@ class LeasedBatches:
         self._data = data
         self._batch_size = batch_size
         self._sequence_length = sequence_length
-        self._seed = seed
+        self._window_at = leased_order(corpus, sequence_length, seed)
 
     def next_batch(self, give_up: Callable[[], bool]) -> tuple[Tensor, Tensor] | None:
         """Returns the next batch like ``ShardedBatches.next_batch``, or None if the data ended.
 
         Args:
-            give_up: polled while waiting for a lease.
+            give_up: polled while waiting for a lease or for the storage.
         """
-        samples = self._data.batch(self._batch_size, shuffle_seed=self._seed, give_up=give_up)
+        samples = self._data.batch(self._batch_size, give_up=give_up)
         if samples is None:
             return None
-        return batch_of(self._corpus, [index for _, index in samples], self._sequence_length)
+        windows = [self._window_at(epoch, position) for epoch, position in samples]
+        return _batch_unless(self._corpus, windows, self._sequence_length, give_up)
+
+
+def leased_order(corpus: Corpus, sequence_length: int, seed: int) -> Callable[[int, int], int]:
+    """Returns a function from the epoch and the position of a leased sample to its window."""
+    length = corpus.info.num_samples(sequence_length)
+    if isinstance(corpus.train, CachedTokens):
+        mixture = Mixture(corpus.train, sequence_length=sequence_length, seed=seed)
+        return lambda epoch, position: mixture.window_at(epoch * length + position)
+    order = functools.lru_cache(2)(SampleOrder)
+    return lambda epoch, position: order(length, epoch=epoch, seed=seed)[position]
 
 
 def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> tuple[Tensor, Tensor]:
@@ -246,9 +281,21 @@ def images_of(records: Tokens, indices: list[int], shape: ImageShape) -> tuple[T
 
 def batch_of(corpus: Corpus, windows: list[int], length: int) -> tuple[Tensor, Tensor]:
     """Inputs and targets of B windows: int64 ``[B, length]``, one token apart; or `images_of`."""
-    tokens = corpus.train
-    if corpus.info.images:
+    batch = _batch_unless(corpus, windows, length, lambda: False)
+    assert batch is not None, "it never gives up"
+    return batch
+
+
+def _batch_unless(
+    corpus: Corpus, windows: list[int], length: int, give_up: Callable[[], bool]
+) -> tuple[Tensor, Tensor] | None:
+    tokens, spans = corpus.train, [range(w * length, w * length + length + 1) for w in windows]
+    if isinstance(tokens, CachedTokens):
+        if (ids := tokens.read(spans, give_up)) is None:
+            return None
+    elif corpus.info.images:
         return images_of(tokens, windows, corpus.info.images)
-    batch = np.stack([tokens[w * length : w * length + length + 1] for w in windows])
-    found = torch.from_numpy(batch.astype(np.int64))
+    else:
+        ids = np.concatenate([tokens[x.start : x.stop] for x in spans], dtype=np.int64)
+    found = torch.from_numpy(ids.reshape(len(windows), length + 1))
     return found[:, :-1].contiguous(), found[:, 1:].contiguous()

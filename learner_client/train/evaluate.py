@@ -63,8 +63,8 @@ def evaluate(
     if shape:
         inputs, targets = _images(tokens, shape, max_tokens)
     else:
-        _check_text(model, tokens)
         inputs, targets = _windows(tokens, sequence_length, max_tokens)
+        _check_vocabulary(model, int(max(inputs.max(), targets.max())))
         batch_size = max(
             1, min(batch_size, _MAX_LOGITS // (sequence_length * model.config.vocab_size))
         )
@@ -86,13 +86,8 @@ def evaluate(
     return EvaluationResult(loss=total / count, num_tokens=count, accuracy=accuracy)
 
 
-def _check_text(model: Model, tokens: Tokens) -> None:
-    if len(tokens) < 2:
-        raise UsageError(
-            Reason.DATA_EMPTY,
-            f"{len(tokens)} held-out tokens are too few to evaluate on; hold out more text",
-        )
-    highest, vocab_size = int(tokens.max()), model.config.vocab_size
+def _check_vocabulary(model: Model, highest: int) -> None:
+    vocab_size = model.config.vocab_size
     if highest >= vocab_size:
         raise UsageError(
             Reason.DATA_MISMATCH,
@@ -111,6 +106,11 @@ def _images(records: Tokens, shape: ImageShape, max_images: int | None) -> tuple
 
 def _windows(tokens: Tokens, sequence_length: int, max_tokens: int | None) -> tuple[Tensor, Tensor]:
     """Cuts inputs and targets, int64 ``[n, T]``. Too few tokens give one shorter window."""
+    if len(tokens) < 2:
+        raise UsageError(
+            Reason.DATA_EMPTY,
+            f"{len(tokens)} held-out tokens are too few to evaluate on; hold out more text",
+        )
     length = min(sequence_length, len(tokens) - 1)
     num_windows = (len(tokens) - 1) // length
     num_taken = num_windows

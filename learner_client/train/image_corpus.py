@@ -13,22 +13,16 @@ from typing import Any, Final
 import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.architecture import ModelSource
-from learner_client.train.corpus import (
-    DTYPES,
-    HELD_OUT_FILE,
-    TRAIN_FILE,
-    CorpusInfo,
-    describe,
-    dtype_for,
-    new_corpus,
-    write_corpus,
-)
+from learner_client.train.corpus import CorpusInfo, describe, new_corpus, write_corpus
 from learner_client.train.images import DIGITS, ImageShape, read_images
+from learner_client.train.model_source import ModelSource
+from learner_client.train.prepared import adopt_corpus, prepared_info
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.streams import without_credentials
 from learner_client.train.tokenizer import build_tokenizer
+from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE
+from learner_client.train.tokens.shards import DTYPES, dtype_for
 
 _HELD_OUT_ONE_IN: Final = 5
 _MAX_HELD_OUT: Final = 10_000
@@ -42,9 +36,17 @@ def write_corpus_for(
 ) -> CorpusInfo:
     """Writes a run's data folder.
 
-    Raises like `write_corpus`, `write_image_corpus` and `ModelSource`.
+    Raises like `write_corpus`, `write_image_corpus`, `adopt_corpus` and `ModelSource`.
     """
-    if preset_named(trainer.preset).patches_per_side:
+    prepared = prepared_info(sources)
+    has_images = bool(preset_named(trainer.preset).patches_per_side)
+    for name in ("data_weights", "held_out_data"):
+        if options.get(name) and (prepared or has_images):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{name} does not apply to images or to a prepared corpus; leave it out",
+            )
+    if has_images and not prepared:
         return write_image_corpus(sources, destination)
     model = ModelSource(trainer) if trainer.architecture else None
     tokenizer = build_tokenizer(trainer.tokenizer)
@@ -52,6 +54,8 @@ def write_corpus_for(
         if not model.has_own_tokenizer:
             model.check_vocabulary(tokenizer.vocab_size)
         options["add_files"] = model.save
+    if prepared:
+        return adopt_corpus(sources[0], prepared, destination, tokenizer, options.get("add_files"))
     length = trainer.sequence_length
     return write_corpus(sources, destination, tokenizer, sequence_length=length, **options)
 

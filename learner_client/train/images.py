@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.sources.listing import expand
+from learner_client.train.sources.expansion import expand
 from learner_client.train.sources.streams import DataFile
 
 DIGITS: Final = "scikit-learn digits"

@@ -14,6 +14,7 @@ from learner_client.train.data import ShardedBatches
 from learner_client.train.model import Model, ModelConfig, build_model
 from learner_client.train.model_config import model_for
 from learner_client.train.settings import TrainSettings
+from learner_client.train.tokens.cache import CACHE_MB
 from learner_client.transport.run_info import wait_for_settings
 
 
@@ -51,7 +52,9 @@ class Setup:
         return batches
 
 
-def load_setup(address: str, run_dir: Path, *, timeout_s: float, security: Security) -> Setup:
+def load_setup(
+    address: str, run_dir: Path, *, timeout_s: float, security: Security, cache_mb: float = CACHE_MB
+) -> Setup:
     """Fetches the run's settings from the synchronizer and opens its corpus.
 
     Raises:
@@ -60,10 +63,10 @@ def load_setup(address: str, run_dir: Path, *, timeout_s: float, security: Secur
         DilocoError: UNAVAILABLE if no synchronizer responded in time.
     """
     run = wait_for_settings(address, timeout_s=timeout_s, security=security)
-    return setup_of(run, run_dir / "data")
+    return setup_of(run, run_dir / "data", cache_mb)
 
 
-def setup_of(run: RunSettings, data: Path) -> Setup:
+def setup_of(run: RunSettings, data: Path, cache_mb: float = CACHE_MB) -> Setup:
     """Builds the setup from a run's settings. ``data`` is the corpus folder.
 
     Raises:
@@ -76,7 +79,7 @@ def setup_of(run: RunSettings, data: Path) -> Setup:
             "own; start the synchronizer with --trainer-json-file for the shipped trainer",
         )
     trainer = TrainSettings.from_json(run.trainer_json)
-    corpus = open_corpus(data, trainer.corpus_hash or None)
+    corpus = open_corpus(data, trainer.corpus_hash or None, cache_mb=cache_mb)
     return Setup(
         run=run, trainer=trainer, corpus=corpus, config=model_for(trainer, corpus.info, data)
     )

@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.hub import find_files, invalid_source, read_object
+from learner_client.train.sources.encoder import Encoder
 
 BYTES: Final = "bytes"
 """The setting that chooses the byte tokenizer."""
@@ -22,39 +23,18 @@ BYTES: Final = "bytes"
 TOKENIZER_FILE: Final = "tokenizer.json"
 """Name under which a Hugging Face tokenizer is kept beside a corpus or a model."""
 
-_CONFIG_FILE: Final = "tokenizer_config.json"
+CONFIG_FILE: Final = "tokenizer_config.json"
 _SPECIAL_TOKENS_FILE: Final = "special_tokens_map.json"
 _TEMPLATE_FILE: Final = "chat_template.jinja"
-_COMPANIONS: Final = (_CONFIG_FILE, _SPECIAL_TOKENS_FILE, _TEMPLATE_FILE)
+_COMPANIONS: Final = (CONFIG_FILE, _SPECIAL_TOKENS_FILE, _TEMPLATE_FILE)
 _END_OF_TEXT: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
 """Usual names of the end-of-text token, for a tokenizer whose configuration names none."""
 
 TokenArray = npt.NDArray[np.uint32]
 
 
-class Tokenizer(Protocol):
+class Tokenizer(Encoder, Protocol):
     """The tokenizer interface that the trainer uses."""
-
-    @property
-    def name(self) -> str:
-        """Identity that goes into the corpus hash; equal names mean equal tokens."""
-
-    @property
-    def vocab_size(self) -> int:
-        """Number of token ids; every id is below it."""
-
-    @property
-    def end_of_text(self) -> int | None:
-        """The id that separates documents, or None if a blank line does."""
-
-    def encode(self, text: str) -> TokenArray:
-        """Returns the token ids of ``text``, without special tokens added."""
-
-    def encode_batch(self, texts: Sequence[str]) -> list[TokenArray]:
-        """Encodes each of several texts."""
-
-    def decode(self, ids: Iterable[int]) -> str:
-        """Returns the text of ``ids``; bytes that are not text become U+FFFD."""
 
     def save(self, folder: Path) -> None:
         """Writes into ``folder`` the files for ``load_tokenizer`` and ``AutoTokenizer``."""
@@ -131,7 +111,7 @@ def _write_config(folder: Path, config: Mapping[str, Any]) -> None:
     }
     values = {"clean_up_tokenization_spaces": False, **config, **generic}
     values.pop("auto_map", None)
-    (folder / _CONFIG_FILE).write_text(json.dumps(values, indent=2) + "\n", encoding="utf-8")
+    (folder / CONFIG_FILE).write_text(json.dumps(values, indent=2) + "\n", encoding="utf-8")
 
 
 class HFTokenizer:
@@ -162,9 +142,6 @@ class HFTokenizer:
             companions = find_files("tokenizer", str(path.parent), names)
         self._content = content
         self._tokenizer = _parse(path, content.removeprefix(codecs.BOM_UTF8))
-        # A file that was saved for fine-tuning would cut or pad every document.
-        self._tokenizer.no_truncation()
-        self._tokenizer.no_padding()
         self._name = f"hf:{hashlib.sha256(content).hexdigest()}"
         self._config = _read_config(companions)
         self._end_of_text = self._find_end_of_text()
@@ -200,7 +177,9 @@ class HFTokenizer:
 
     def encode_batch(self, texts: Sequence[str]) -> list[TokenArray]:
         """Encodes several texts in parallel."""
-        encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
+        # Before tokenizers 1.0, encode_batch also computes offsets, which takes longer.
+        encode = getattr(self._tokenizer, "encode_batch_fast", self._tokenizer.encode_batch)
+        encodings = encode(texts, add_special_tokens=False)
         return [np.asarray(encoding.ids, dtype=np.uint32) for encoding in encodings]
 
     def decode(self, ids: Iterable[int]) -> str:
@@ -216,7 +195,7 @@ class HFTokenizer:
 def _read_config(files: Mapping[str, Path]) -> dict[str, Any]:
     """Merges the files that accompany a ``tokenizer.json``."""
     config: dict[str, Any] = {}
-    for name in (_SPECIAL_TOKENS_FILE, _CONFIG_FILE):
+    for name in (_SPECIAL_TOKENS_FILE, CONFIG_FILE):
         for key, value in (read_object(files[name]) if name in files else {}).items():
             is_token = key.endswith("_token") and isinstance(value, dict)
             config[key] = value.get("content") if is_token else value
@@ -236,7 +215,11 @@ def _parse(path: Path, content: bytes) -> Any:  # noqa: ANN401 - a class of an o
             path=path,
         ) from error
     try:
-        return tokenizers.Tokenizer.from_buffer(content)
+        # A file that was saved for fine-tuning would cut or pad every document.
+        definition = {**json.loads(content), "truncation": None, "padding": None}
+        tokenizer = tokenizers.Tokenizer.from_str(json.dumps(definition))
+        # From tokenizers 1.0 on, only a compiled tokenizer encodes.
+        return tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
     except Exception as error:  # the library raises bare Exception and ValueError
         raise UsageError(
             Reason.CONFIG_INVALID,

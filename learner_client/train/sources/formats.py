@@ -8,7 +8,7 @@ from typing import Final
 
 from decoupled_diloco.config.text_files import encoding_of
 from learner_client.train.sources.streams import DataFile, IncompleteFileError, unreadable
-from learner_client.train.sources.token_shards import has_header
+from learner_client.train.sources.token_shards import has_header, index_of
 
 
 class Format(StrEnum):
@@ -30,10 +30,17 @@ BY_SUFFIX: Final = {
     **dict.fromkeys((".csv", ".tsv"), Format.CSV),
     **dict.fromkeys((".parquet", ".parq", ".pq"), Format.PARQUET),
     **dict.fromkeys((".arrow", ".feather"), Format.ARROW),
-    **dict.fromkeys((".bin", ".npy"), Format.TOKENS),
+    **dict.fromkeys((".bin", ".ds", ".npy"), Format.TOKENS),
 }
 """Suffixes that are read from a folder. A file given by name is read whatever its suffix."""
 
+SHARD_SUFFIXES: Final = frozenset(
+    {x for x, kind in BY_SUFFIX.items() if kind is not Format.TEXT}
+    | {".7z", ".avro", ".br", ".h5", ".lz4", ".mds", ".orc", ".tar", ".tfrecord", ".tgz", ".zip"}
+)
+"""Suffixes of a dataset's shards, whether or not they can be read."""
+
+_ERROR_REPLY: Final = re.compile(rb"\s*(<\?xml[^>]*>\s*)?<Error>")
 _ARCHIVE: Final = re.compile(rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar[ \0]", re.DOTALL)
 _OTHER_COMPRESSIONS: Final = frozenset({".br", ".lz", ".lz4", ".lzma", ".lzo", ".snappy", ".z"})
 _JSON_LINES: Final = re.compile(r'\{"[^\n]*\}\s*\n\{"')
@@ -60,7 +67,8 @@ def format_of(file: DataFile, text_field: str) -> Format:
     if by_suffix is Format.TOKENS:
         # Token ids contain zero bytes: small ids are the frequent ones.
         is_utf8 = "\ufffd" not in head.decode(errors="replace")[:-1]
-        if not head or _CONTROL_CHARACTER.search(head) or not is_utf8:
+        is_binary = not head or _CONTROL_CHARACTER.search(head) or not is_utf8
+        if is_binary or index_of(file):
             return Format.TOKENS
     elif by_suffix is not Format.TEXT:
         return by_suffix
@@ -79,9 +87,10 @@ def _refuse_substitutes(file: DataFile, head: bytes) -> None:
             file.name, "has an unsupported compression; unpack it, or use gzip, zstd, bzip2 or xz"
         )
     if _ARCHIVE.match(head):
-        raise unreadable(
-            file.name, "is an archive; unpack it, or use a vit preset if it holds images"
-        )
+        kind = "an archive, as WebDataset writes them" if file.suffix == ".tar" else "an archive"
+        raise unreadable(file.name, f"is {kind}; unpack it, or use a vit preset if it holds images")
+    if file.suffix in SHARD_SUFFIXES and _ERROR_REPLY.match(head):
+        raise IncompleteFileError(file.name, "it is the error reply of a server")
     is_page = head.lstrip()[:14].lower().startswith((b"<!doctype html", b"<html"))
     is_data = BY_SUFFIX.get(file.suffix) is not Format.TEXT
     if is_page and is_data and (file.filesystem is not None or file.suffix in BY_SUFFIX):

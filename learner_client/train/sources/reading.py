@@ -1,48 +1,51 @@
-"""Turns the files of a listing into one stream of token ids."""
+"""Turns files into token ids."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+import itertools
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final, TypeVar
 
 import numpy as np
-import numpy.typing as npt
 
-from decoupled_diloco.errors import Reason, UsageError
+from learner_client.train.sources.encoder import Encoder
 from learner_client.train.sources.formats import Format
-from learner_client.train.sources.listing import Listing
+from learner_client.train.sources.listing import Entry
 from learner_client.train.sources.records import BadRecord, read_plain, read_records
-from learner_client.train.sources.streams import DataFile
+from learner_client.train.sources.streams import OnBytes, unreadable
 from learner_client.train.sources.summary import FileSummary, Summary
-from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE, read_ids
-from learner_client.train.tokenizer import BYTES, Tokenizer
+from learner_client.train.sources.token_shards import MAX_VOCAB_SIZE, Ids, read_ids
 
-Ids = npt.NDArray[np.integer[Any]]
-OnProgress = Callable[[int, int], None]
-"""Receives the stored bytes that were read so far, and the size of all files."""
+RecordT = TypeVar("RecordT")
 
 _BLANK_LINE: Final = "\n\n"
 _BATCH_CHARACTERS: Final = 1 << 20
 _BATCH_RECORDS: Final = 4096
 _EARLY_CHECK_EVERY: Final = 10_000
+_SUSPICIOUS_ZEROS: Final = 1 << 14
 
 
-def tokenizer_for(listing: Listing, tokenizer: Tokenizer) -> Tokenizer | None:
-    """Returns the tokenizer of the corpus, or None for token shards whose tokenizer is not named.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reading:
+    """How files become tokens.
 
-    Raises:
-        UsageError: CONFIG_CONFLICT if such shards are mixed with text.
+    Attributes:
+        tokenizer: None if all files hold token ids.
+        text_field: the field of a record that holds the text.
+        max_bad_fraction: see `Summary.check_bad_records`.
+        pieces_at_once: pieces of a plain text that the tokenizer's threads get together.
     """
-    shards = [file for file, file_format in listing.files if file_format is Format.TOKENS]
-    if not shards or tokenizer.name != BYTES:
-        return tokenizer
-    if len(shards) < len(listing.files):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{shards[0].name} holds token ids and other sources hold text; give the --tokenizer "
-            "that wrote the ids, so that both use one vocabulary",
-        )
-    return None
+
+    tokenizer: Encoder | None
+    text_field: str
+    max_bad_fraction: float
+    pieces_at_once: int = 1
+
+    @property
+    def vocab_size(self) -> int:
+        """The bound on token ids."""
+        return self.tokenizer.vocab_size if self.tokenizer else MAX_VOCAB_SIZE
 
 
 class TokenReader:
@@ -51,45 +54,25 @@ class TokenReader:
     Without such a token, a blank line follows each record and each file. Release 0.1.0 wrote the
     same bytes, so machines that prepare their own copy of a run's corpus agree on its hash.
 
-    Args:
-        tokenizer: None if all files are token shards.
-        text_field: the field of a record that holds the text.
-        max_bad_fraction: see `Summary.check_bad_records`.
-        on_progress: called after every read.
-
     Attributes:
         summary: what was read so far.
+        highest: the highest id so far.
     """
 
-    def __init__(
-        self,
-        tokenizer: Tokenizer | None,
-        *,
-        text_field: str,
-        max_bad_fraction: float,
-        on_progress: OnProgress | None = None,
-    ) -> None:
+    def __init__(self, reading: Reading, on_bytes: OnBytes | None = None) -> None:
         self.summary = Summary()
-        self._tokenizer = tokenizer
-        self._text_field = text_field
-        self._max_bad_fraction = max_bad_fraction
-        self._on_progress = on_progress
-        self._total_bytes = self._done_bytes = self._file_end = 0
+        self.highest = 0
+        self._reading = reading
+        self._on_bytes = on_bytes
 
-    def read_files(self, listing: Listing) -> Iterator[Ids]:
-        """Yields the ids of all files.
+    def read_file(self, listed: Entry) -> Iterator[Ids]:
+        """Yields the ids of a file.
 
         Raises:
-            UsageError: as the readers and `Summary.check_bad_records`.
+            UsageError: DATA_BINARY for an id outside the vocabulary; and as the readers.
         """
-        self.summary.skipped = listing.skipped
-        self._total_bytes = sum(file.size for file, _ in listing.files)
-        for file, file_format in listing.files:
-            self._file_end += file.size
-            entry = FileSummary(name=file.name, format=file_format.value)
-            yield from self._counted(entry, self._read_file(file, file_format, entry))
-            self._advance(file.size)  # The unused columns of a table are never read.
-        self.summary.check_bad_records(self._max_bad_fraction)
+        entry = FileSummary(name=listed.file.name, format=listed.format.value)
+        return self._counted(entry, self._read_file(listed, entry))
 
     def read_texts(self, name: str, texts: Iterable[str]) -> Iterator[Ids]:
         """Yields the ids of documents that are in memory."""
@@ -99,42 +82,66 @@ class TokenReader:
     def _counted(self, entry: FileSummary, chunks: Iterator[Ids]) -> Iterator[Ids]:
         self.summary.files.append(entry)
         for ids in chunks:
+            self.highest = max(self.highest, int(ids.max(initial=0)))
+            if ids.dtype.kind == "i" and (lowest := int(ids.min(initial=0))) < 0:
+                why = f"holds the negative token id {lowest}; give ids without labels or padding"
+                raise unreadable(entry.name, why)
+            if self.highest >= (vocab_size := self._reading.vocab_size):
+                raise unreadable(
+                    entry.name,
+                    f"holds the token id {self.highest}, outside 0 to {vocab_size - 1}; give the "
+                    "--tokenizer that wrote it",
+                )
             entry.num_tokens += len(ids)
             yield ids
 
-    def _advance(self, num_bytes: int) -> None:
-        self._done_bytes = min(self._done_bytes + num_bytes, self._file_end)
-        if self._on_progress:
-            self._on_progress(self._done_bytes, self._total_bytes)
+    def _read_file(self, listed: Entry, entry: FileSummary) -> Iterator[Ids]:
+        file = listed.file
+        if listed.layout:
+            return self._shard(read_ids(file, listed.layout, self._on_bytes), entry)
+        if listed.format is Format.TEXT:
+            return self._document(read_plain(file, self._on_bytes), entry)
+        records = read_records(file, listed.format, self._reading.text_field, self._on_bytes)
+        if listed.holds_ids:
+            return self._good(records, np.ndarray, entry)
+        return self._records(self._good(records, str, entry))
 
-    def _read_file(self, file: DataFile, file_format: Format, entry: FileSummary) -> Iterator[Ids]:
-        if file_format is Format.TOKENS:
-            entry.num_documents = 1
-            vocab_size = self._tokenizer.vocab_size if self._tokenizer else MAX_VOCAB_SIZE
-            return read_ids(file, vocab_size, self._advance)
-        if file_format is Format.TEXT:
-            return self._document(read_plain(file, self._advance), entry)
-        records = read_records(file, file_format, self._text_field, self._advance)
-        return self._records(self._good(records, entry))
+    def _shard(self, blocks: Iterable[Ids], entry: FileSummary) -> Iterator[Ids]:
+        entry.num_documents, num_zeros = 1, 0
+        for ids in blocks:
+            runs = ids[len(ids) % _SUSPICIOUS_ZEROS :].reshape(-1, _SUSPICIOUS_ZEROS)
+            num_zeros += _SUSPICIOUS_ZEROS * int((runs.max(axis=1) == 0).sum())
+            yield ids
+        if num_zeros:
+            self.summary.warnings.append(
+                f"{entry.name} has {num_zeros:,} or more zeros in long runs; unless they are "
+                "padding, its download is incomplete"
+            )
 
-    def _good(self, records: Iterable[str | BadRecord], entry: FileSummary) -> Iterator[str]:
-        for record in records:
-            if isinstance(record, str):
-                entry.num_documents += bool(record.strip())
+    def _good(
+        self, records: Iterable[object], kind: type[RecordT], entry: FileSummary
+    ) -> Iterator[RecordT]:
+        for number, record in enumerate(records, 1):
+            if isinstance(record, kind):
+                entry.num_documents += not isinstance(record, str) or bool(record.strip())
                 yield record
                 continue
+            mixed = f"record {number} of {entry.name} mixes text and token ids in one source"
+            problem = str(record) if isinstance(record, BadRecord) else mixed
             entry.num_bad_records += 1
-            self.summary.first_bad_record = self.summary.first_bad_record or str(record)
+            self.summary.first_bad_record = self.summary.first_bad_record or problem
             if entry.num_bad_records % _EARLY_CHECK_EVERY == 0:
                 # Bad records may be clustered, so only a majority stops the reading early.
-                self.summary.check_bad_records(max(self._max_bad_fraction, 0.5))
+                self.summary.check_bad_records(max(self._reading.max_bad_fraction, 0.5))
+        if not entry.num_documents:
+            self.summary.warnings.append(f"{entry.name} holds no documents")
 
     def _document(self, pieces: Iterable[str], entry: FileSummary) -> Iterator[Ids]:
         tokenizer, separator = self._separator()
         has_text = False
-        for piece in pieces:
-            if has_text := has_text or bool(piece.strip()):
-                yield tokenizer.encode(piece)
+        from_first_text = (x for x in pieces if (has_text := has_text or bool(x.strip())))
+        while batch := list(itertools.islice(from_first_text, self._reading.pieces_at_once)):
+            yield from tokenizer.encode_batch(batch)
         if has_text:
             entry.num_documents += 1
             yield separator
@@ -153,10 +160,10 @@ class TokenReader:
         if has_text:
             yield separator
 
-    def _separator(self) -> tuple[Tokenizer, Ids]:
+    def _separator(self) -> tuple[Encoder, Ids]:
         """Returns the tokenizer and the ids that end a document, and records the choice."""
-        tokenizer = self._tokenizer
-        assert tokenizer is not None, "see tokenizer_for"
+        tokenizer = self._reading.tokenizer
+        assert tokenizer is not None, "text has a tokenizer"
         if tokenizer.end_of_text is None:
             self.summary.separator = "a blank line"
             return tokenizer, tokenizer.encode(_BLANK_LINE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import array
 import csv
 import io
 import itertools
@@ -12,16 +13,25 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import IO, Any, Final, cast
 
+import numpy as np
+
 from decoupled_diloco.config.text_files import encoding_of
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.text import printable
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.streams import DataFile, IncompleteFileError, OnBytes, unreadable
+from learner_client.train.sources.token_shards import Ids
 
 _PIECE_CHARACTERS: Final = 1 << 20
-_MAX_RECORD_CHARACTERS: Final = 1 << 28
+_MAX_RECORD_CHARACTERS: Final = 1 << 26
 _BATCH_ROWS: Final = 256
 _MAX_RECORDS_WITHOUT_FIELD: Final = 1000
 _MAX_HEADER_LINES: Final = 5
+_SAMPLE_RECORDS: Final = 20
+_IDS_FIELD: Final = "input_ids"
+_MASK_FIELD: Final = "attention_mask"
+_CHAT_FIELDS: Final = frozenset({"messages", "conversation", "conversations"})
+_WRAPPER: Final = re.compile(r'\s*\{[^\[]*"\s*:\s*(?=\[\s*\{)')
 _DECODER: Final = json.JSONDecoder(strict=False)
 _BETWEEN_VALUES: Final = re.compile(r"[\s,\ufeff]*")
 
@@ -65,8 +75,8 @@ def read_plain(file: DataFile, on_bytes: OnBytes | None = None) -> Iterator[str]
 
 def read_records(
     file: DataFile, file_format: Format, text_field: str, on_bytes: OnBytes | None = None
-) -> Generator[str | BadRecord]:
-    """Yields the text of each record.
+) -> Generator[str | Ids | BadRecord]:
+    """Yields the text of each record, or its token ids without padding.
 
     Args:
         file: the file.
@@ -94,10 +104,64 @@ def read_records(
                 other_fields |= dict.fromkeys(record)
                 if count >= _MAX_RECORDS_WITHOUT_FIELD:
                     break
+            if _is_chat(value):
+                raise _chat_records(file)
+            if _is_ids(value):
+                yield _ids_of(value, record, f"{position} of {file.name}")
+                continue
             problem = _problem_of(value, text_field)
             yield BadRecord(problem, f"{position} of {file.name}") if problem else value
     if other_fields and not has_field:
         raise _no_field(file, text_field, other_fields)
+
+
+def first_records(file: DataFile, file_format: Format, text_field: str) -> list[str | Ids]:
+    """Returns the good ones among the first records. Raises like `read_records`."""
+    with closing(read_records(file, file_format, text_field)) as records:
+        first = itertools.islice(records, _SAMPLE_RECORDS)
+        return [x for x in first if not isinstance(x, BadRecord)]
+
+
+def _is_ids(value: object) -> bool:
+    return isinstance(value, list) and bool(value) and type(value[0]) is int
+
+
+def _ids_of(values: list[Any], record: object, position: str) -> Ids | BadRecord:
+    mask = record.get(_MASK_FIELD) if isinstance(record, dict) else None
+    if isinstance(mask, list) and len(mask) == len(values):
+        values = list(itertools.compress(values, mask))
+    try:
+        return np.frombuffer(array.array("q", values), np.int64)
+    except (TypeError, OverflowError):
+        return BadRecord("has a value that is not a token id", position)
+
+
+def _is_chat(value: object) -> bool:
+    first = value[0] if isinstance(value, list) and value else None
+    return isinstance(first, dict) and ("role" in first or "from" in first)
+
+
+def _chat_records(file: DataFile) -> UsageError:
+    return unreadable(
+        file.name,
+        "holds chat records; render them into a text field with the tokenizer's "
+        "apply_chat_template, or name a field of plain text with --text-field",
+    )
+
+
+def _too_long(file: DataFile, position: str) -> UsageError:
+    return unreadable(
+        file.name,
+        f"exceeds the limit of {_MAX_RECORD_CHARACTERS:,} characters at {position}; write shorter "
+        "records, one per line, or save a long document as plain text",
+    )
+
+
+def _lines(file: DataFile, text: IO[str], first: int = 1) -> Iterator[str]:
+    for number, line in enumerate(iter(lambda: text.readline(_MAX_RECORD_CHARACTERS), ""), first):
+        if len(line) == _MAX_RECORD_CHARACTERS:
+            raise _too_long(file, f"line {number}")
+        yield line
 
 
 def _field_of(record: dict[str, Any], text_field: str) -> Any:  # noqa: ANN401 - JSON
@@ -114,6 +178,8 @@ def _path_to(text_field: str, names: Iterable[str]) -> list[str]:
     if text_field in names:
         return [text_field]
     similar = [name for name in names if name.strip().lower() == text_field.strip().lower()]
+    if not similar and text_field == "text" and _IDS_FIELD in names:
+        return [_IDS_FIELD]
     return similar[:1] or text_field.split(".")
 
 
@@ -133,7 +199,9 @@ def _problem_of(value: object, text_field: str) -> str:
 
 
 def _no_field(file: DataFile, text_field: str, fields: Iterable[str]) -> UsageError:
-    listed = ", ".join(itertools.islice(fields, 20))[:400]
+    if text_field == "text" and _CHAT_FIELDS.intersection(fields):
+        return _chat_records(file)
+    listed = printable(", ".join(itertools.islice(fields, 20))[:400])
     return UsageError(
         Reason.DATA_EMPTY,
         f"data file {file.name} has no field '{text_field}' (fields: {listed}); name the field "
@@ -152,10 +220,15 @@ def _json_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
     """Reads JSON lines, an array, indented objects, or one object that wraps the records."""
     with _decoded(stream) as text:
         head = text.read(_PIECE_CHARACTERS)
-        if _is_json_lines(head):
-            rows = _json_lines(itertools.chain(io.StringIO(head + text.readline()), text))
+        is_lines = _is_json_lines(head)
+        if is_lines:
+            head += text.readline(_MAX_RECORD_CHARACTERS)
+        if is_lines and (head.endswith("\n") or len(head) < _MAX_RECORD_CHARACTERS):
+            lines = re.findall(r".*\n|.+", head)
+            rows = _json_lines(file, itertools.chain(lines, _lines(file, text, len(lines) + 1)))
         else:
             rows = _json_values(file, head, text)
+        del head
         first = list(itertools.islice(rows, 2))
         wrapped = _wrapped_records(first[0][1], text_field) if len(first) == 1 else None
         if wrapped is None:
@@ -171,24 +244,34 @@ def _is_json_lines(head: str) -> bool:
     return not lines[0].startswith("[") and (len(lines) == 1 or endings == {"}"})
 
 
-def _json_lines(lines: Iterable[str]) -> _Rows:
+def _json_lines(file: DataFile, lines: Iterable[str]) -> _Rows:
     for number, line in enumerate(lines, 1):
         # Concatenated files leave byte-order marks at the start of a line.
         if content := line.lstrip("\ufeff").strip():
             try:
                 record = _DECODER.decode(content)
             except (ValueError, RecursionError) as error:
+                if content[0] in "{\0" and not line.endswith("\n"):
+                    raise IncompleteFileError(file.name, f"line {number} is cut off") from error
                 record = BadRecord(f"is not JSON ({getattr(error, 'msg', error)})")
             is_record = isinstance(record, dict | str | BadRecord)
             yield f"line {number}", record if is_record else BadRecord("is not a JSON object")
 
 
 def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
-    """Streams values that follow each other. The elements of an outer array count as values."""
-    start, number, is_in_array = 0, 0, False
+    """Streams values that follow each other. The elements of an outer array count as values.
+
+    So do those of an array in an object that is too large to be parsed whole.
+    """
+    start, number, is_in_array, is_wrapped = 0, 0, False, False
     while True:
         start = cast("re.Match[str]", _BETWEEN_VALUES.match(buffer, start)).end()
         if buffer[start : start + 1] == ("]" if is_in_array else "["):
+            if is_wrapped and is_in_array:
+                rest = buffer[start + 1 :] + text.read(_PIECE_CHARACTERS)
+                if "[" in rest or not rest.rstrip().endswith("}") or text.read(1):
+                    raise _too_long(file, "its outer object")
+                return
             start, is_in_array = start + 1, not is_in_array
             continue
         try:
@@ -196,8 +279,14 @@ def _json_values(file: DataFile, buffer: str, text: IO[str]) -> _Rows:
         except (ValueError, RecursionError) as error:
             # The value may continue beyond the buffer. Doubling it keeps the retries linear.
             buffer, start = buffer[start:], 0
-            is_too_long = len(buffer) > _MAX_RECORD_CHARACTERS
-            if more := "" if is_too_long else text.read(max(len(buffer), _PIECE_CHARACTERS)):
+            if len(buffer) >= _MAX_RECORD_CHARACTERS:
+                wrapper = _WRAPPER.match(buffer[:_PIECE_CHARACTERS])
+                if number or is_in_array or not wrapper:
+                    raise _too_long(file, f"record {number + 1}") from None
+                start, is_wrapped = wrapper.end(), True
+                continue
+            room = _MAX_RECORD_CHARACTERS - len(buffer)
+            if more := text.read(min(max(len(buffer), _PIECE_CHARACTERS), room)):
                 buffer += more
                 continue
             if not buffer and not is_in_array:
@@ -217,13 +306,16 @@ def _wrapped_records(value: object, text_field: str) -> list[Any] | None:
     if not isinstance(value, dict):
         return None
     column = _field_of(value, text_field)
+    if _is_ids(column) or _is_chat(column):
+        return None
     if isinstance(column, dict | list):
         return [{text_field: x} for x in (column.values() if isinstance(column, dict) else column)]
     lists = [x for x in value.values() if x and isinstance(x, list) and isinstance(x[0], dict)]
-    return lists[0] if isinstance(column, BadRecord) and len(lists) == 1 else None
+    is_wrapper = isinstance(column, BadRecord) and len(lists) == 1
+    return lists[0] if is_wrapper and not _CHAT_FIELDS.intersection(value) else None
 
 
-def _csv_header(file: DataFile, text: IO[str], text_field: str) -> tuple[list[str], str]:
+def _csv_header(file: DataFile, text: Iterator[str], text_field: str) -> tuple[list[str], str]:
     """Returns the column names and the delimiter. It reads past a title, comments and ``sep=``."""
     names: list[str] = []
     for line in itertools.islice((x for x in text if x.strip()), _MAX_HEADER_LINES):
@@ -241,11 +333,29 @@ def _csv_header(file: DataFile, text: IO[str], text_field: str) -> tuple[list[st
     return [], ","
 
 
+def _has_plain_quotes(file: DataFile) -> bool:
+    """Whether a TSV file has quotes as ordinary characters. Some writers quote cells as in CSV."""
+    with file.open() as stream, _decoded(stream) as text:
+        lines, copies = itertools.tee(_lines(file, text))
+        reader, num_seen = csv.reader(lines, delimiter="\t", strict=True), 0
+        try:
+            for row in reader:
+                written = "".join(itertools.islice(copies, reader.line_num - num_seen))
+                num_seen = reader.line_num
+                if any('"' in cell and cell not in written for cell in row):
+                    return False  # The writer doubles quotes.
+        except csv.Error:
+            return True
+    return False
+
+
 def _csv_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
     csv.field_size_limit(_MAX_RECORD_CHARACTERS)
     with _decoded(stream) as text:
-        names, delimiter = _csv_header(file, text, text_field)
-        reader = csv.reader(text, delimiter=delimiter, strict=True)
+        lines = _lines(file, text)
+        names, delimiter = _csv_header(file, lines, text_field)
+        quote = None if delimiter == "\t" and _has_plain_quotes(file) else '"'
+        reader = csv.reader(lines, delimiter=delimiter, quotechar=quote, strict=True)
         for number in itertools.count(1):
             try:
                 row = next(reader)
@@ -274,27 +384,41 @@ def _table_rows(file: DataFile, stream: IO[bytes], text_field: str) -> _Rows:
         ) from error
     number = 0
     try:
-        for column, path in _columns(file, stream, text_field):
-            is_text = column.type in (pyarrow.string(), pyarrow.large_string())
-            # Arrow does not validate UTF-8 on reading, and one bad value would fail its batch.
-            for cell in (column.cast(pyarrow.large_binary()) if is_text else column).to_pylist():
+        for batch in _batches(file, stream, text_field):
+            names = batch.schema.names
+            for cells in zip(*map(_cells, batch.columns), strict=True):
                 number += 1
-                value = cell.decode(errors="surrogateescape") if isinstance(cell, bytes) else cell
-                yield f"row {number}", {path[0] if path[1:] else text_field: value}
+                yield f"row {number}", dict(zip(names, cells, strict=True))
     except (pyarrow.ArrowException, OSError) as error:
         raise IncompleteFileError(file.name, str(error)) from error
 
 
-def _columns(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[tuple[Any, list[str]]]:
-    """Yields the text's column in batches, with the path of the text in a row."""
+def _cells(column: Any) -> list[Any]:  # noqa: ANN401 - an array of pyarrow
+    # Arrow does not validate UTF-8 on reading, and one bad value would fail its batch.
+    is_text = str(column.type) in {"string", "large_string"}
+    cells = (column.cast("large_binary") if is_text else column).to_pylist()
+    return [x.decode(errors="surrogateescape") if isinstance(x, bytes) else x for x in cells]
+
+
+def _wanted_columns(file: DataFile, names: list[str], text_field: str) -> list[str]:
+    name = _path_to(text_field, names)[0]
+    if name not in names:
+        raise _no_field(file, text_field, names)
+    return [name, _MASK_FIELD] if name == _IDS_FIELD and _MASK_FIELD in names else [name]
+
+
+def _batches(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[Any]:
+    """Yields record batches that have only the wanted columns."""
     from pyarrow import ipc, parquet  # noqa: PLC0415 - an optional extra
 
     magic = stream.read(6)
     stream.seek(0)
     if magic.startswith(b"PAR1"):
-        table = parquet.ParquetFile(stream, buffer_size=_PIECE_CHARACTERS, pre_buffer=False)
+        table = parquet.ParquetFile(
+            stream, buffer_size=_PIECE_CHARACTERS, pre_buffer=False, page_checksum_verification=True
+        )
         names = table.schema_arrow.names
-        wanted = _path_to(text_field, names)[:1]
+        wanted = _wanted_columns(file, names, text_field)
         batches = table.iter_batches(_BATCH_ROWS, columns=wanted, use_threads=False)
     elif magic == b"ARROW1":
         table = ipc.open_file(stream)
@@ -304,9 +428,7 @@ def _columns(file: DataFile, stream: IO[bytes], text_field: str) -> Iterator[tup
         names = batches.schema.names
     else:
         raise unreadable(file.name, "is neither Parquet nor Arrow; correct its suffix")
-    path = _path_to(text_field, names)
-    if path[0] not in names:
-        raise _no_field(file, text_field, names)
+    wanted = _wanted_columns(file, names, text_field)
     for batch in batches:
         for start in range(0, batch.num_rows, _BATCH_ROWS):
-            yield batch.column(path[0]).slice(start, _BATCH_ROWS), path
+            yield batch.select(wanted).slice(start, _BATCH_ROWS)

@@ -7,23 +7,33 @@ import gzip
 import io
 import lzma
 import os
+import posixpath
 import re
 import shutil
 import tempfile
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import IO, Any, Final
 
 import zstandard
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.train.sources.retries import is_passing, retried
+
+PATIENCE_S: Final = 900.0
+"""Duration of an outage that a read outlasts."""
+FIRST_CONTACT_S: Final = 5.0
+"""The same for a server that has not answered yet, whose address may be mistyped."""
 
 _COMPRESSED_SUFFIXES: Final = frozenset({".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd"})
 _BUFFER_BYTES: Final = 1 << 16
 _HEAD_BYTES: Final = 1 << 16
+_ZSTD_INPUT_BYTES: Final = 1 << 11
+"""Bounds the output of one call, which can be 32,768 times as large."""
+_REVISION_KEYS: Final = ("ETag", "etag", "generation", "blob_id", "mtime", "created")
 
 OnBytes = Callable[[int], None]
 """Receives the number of stored bytes that were read since its last call."""
@@ -38,12 +48,93 @@ class DataFile:
         path: the path within ``filesystem``.
         size: stored bytes; 0 if a server does not report them.
         filesystem: an fsspec file system, or None for a local file.
+        revision: changes with the content, like an ETag; empty if a server reports none.
     """
 
     name: str
     path: str
     size: int
     filesystem: Any = None
+    revision: str = ""
+
+    @classmethod
+    def local(cls, path: str) -> DataFile:
+        """Describes a local file. Raises OSError."""
+        status = os.stat(path)
+        return cls(path, path, status.st_size, None, str(status.st_mtime_ns))
+
+    @classmethod
+    def remote(cls, filesystem: Any, path: str, info: Mapping[str, Any]) -> DataFile:  # noqa: ANN401
+        """Describes a file from its entry in a listing of fsspec."""
+        name = without_credentials(filesystem.unstrip_protocol(path))
+        revision = next((str(info[key]) for key in _REVISION_KEYS if info.get(key)), "")
+        return cls(name, path, info.get("size") or 0, filesystem, revision)
+
+    @classmethod
+    def at(cls, location: str) -> DataFile:
+        """Refers to a path or a URL, without looking at the file."""
+        if "://" not in location:
+            return cls(location, location, 0)
+        import fsspec  # noqa: PLC0415 - slow to import, and needed only for URLs
+
+        with read_errors(name := without_credentials(location)):
+            filesystem, path = fsspec.core.url_to_fs(location)
+        return cls(name, path, 0, filesystem)
+
+    def sibling(self, name: str, patience_s: float = PATIENCE_S) -> DataFile | None:
+        """Returns the file of this name in the same folder, if it exists and may be read."""
+        own = self.path.partition("?")[0] if is_http(self.path) else self.path
+        path = posixpath.join(posixpath.dirname(own), name)
+        if self.filesystem is None:
+            return DataFile.local(path) if os.path.isfile(path) else None
+        with read_errors(self.name):
+            try:
+                info = retried(self.name, lambda: self.filesystem.info(path), patience_s)
+            except OSError as error:
+                if is_passing(error):
+                    raise
+                return None
+        return DataFile.remote(self.filesystem, path, info)
+
+    def read_range(self, start: int, size: int) -> bytes:
+        """Returns stored bytes; fewer at the end of the file. Raises like `open`."""
+
+        def read() -> bytes:
+            if self.filesystem is None:
+                with open(self.path, "rb") as file:
+                    return os.pread(file.fileno(), size, start)
+            content = bytes(self.filesystem.cat_file(self.path, start=start, end=start + size))
+            # Some HTTP servers ignore the range.
+            return content[start : start + size] if len(content) > size else content
+
+        with read_errors(self.name):
+            return retried(self.name, read, PATIENCE_S)
+
+    def location(self) -> str | None:
+        """Returns the path or URL under which other processes can read any range of the content.
+
+        There is none for a compressed file, a URL that carries credentials or leads into an
+        archive, or an HTTP server that does not offer ranges.
+        """
+        location = os.path.abspath(self.path) if self.filesystem is None else self.name
+        if self.filesystem is not None:
+            try:
+                again = DataFile.at(location)
+            except UsageError:
+                return None
+            if (again.path, again.filesystem.storage_options) != (
+                self.path,
+                self.filesystem.storage_options,
+            ):
+                return None
+        if is_http(self.path):
+            with read_errors(self.name):
+                first = retried(
+                    self.name, lambda: self.filesystem.cat_file(self.path, 0, 1), PATIENCE_S
+                )
+            if len(first) != 1:
+                return None
+        return location if self.head().startswith(self.read_range(0, 16)) else None
 
     @property
     def suffix(self) -> str:
@@ -75,6 +166,7 @@ class DataFile:
 
         Raises:
             UsageError: DATA_MISSING if a read fails, DATA_BINARY if the compression is damaged.
+            DilocoError: UNAVAILABLE if a server stays unreachable.
         """
         with ExitStack() as stack:
             with read_errors(self.name):
@@ -102,8 +194,55 @@ class DataFile:
         if self.filesystem is None:
             return open(self.path, "rb", buffering=0)
         # Block size 0 streams one response, so the server need not support range requests.
-        block_size = 0 if is_http(self.path) else block_bytes
-        return self.filesystem.open(self.path, "rb", block_size=block_size)
+        return _Download(self, 0 if is_http(self.path) else block_bytes)
+
+
+class _Download(io.RawIOBase):
+    """Reads a remote file in order, and continues at the same byte after a passing failure."""
+
+    def __init__(self, file: DataFile, block_size: int | None) -> None:
+        self._file = file
+        self._block_size = block_size
+        self._stream: Any = None
+        self._position = 0
+
+    def read(self, size: int = -1) -> bytes:
+        content = retried(self._file.name, lambda: self._attempt(size), PATIENCE_S)
+        self._position += len(content)
+        return content
+
+    def close(self) -> None:
+        self._disconnect()
+        super().close()
+
+    def _attempt(self, size: int) -> bytes:
+        try:
+            if self._stream is None:
+                self._connect()
+            content: bytes = self._stream.read(size)
+        except Exception:
+            self._disconnect()
+            raise
+        if size and not content and self._position < self._file.size:
+            why = f"it ends after {self._position} of {self._file.size} bytes"
+            raise IncompleteFileError(self._file.name, why)
+        return content
+
+    def _connect(self) -> None:
+        file = self._file
+        self._stream = file.filesystem.open(file.path, "rb", block_size=self._block_size)
+        if is_http(file.path):
+            left = self._position
+            while left and (passed := self._stream.read(min(left, _BUFFER_BYTES))):
+                left -= len(passed)
+        elif self._position:
+            self._stream.seek(self._position)
+
+    def _disconnect(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            with suppress(Exception):  # The connection may be broken already.
+                stream.close()
 
 
 def is_http(url: str) -> bool:
@@ -118,14 +257,21 @@ def without_credentials(text: str) -> str:
 
 @contextmanager
 def read_errors(name: str) -> Iterator[None]:
-    """Turns a failure of a file system into DATA_MISSING."""
+    """Turns a failure of a file system into DATA_MISSING, or an outage into UNAVAILABLE."""
     try:
         yield
-    except UsageError:
+    except DilocoError:
         raise
     except Exception as error:  # Each backend of fsspec raises the errors of its own client.
         cause = error.__cause__ if isinstance(error, FileNotFoundError) else None
         why = getattr(error, "strerror", None) or str(cause or error) or type(error).__name__
+        if is_passing(error):
+            raise DilocoError(
+                Reason.UNAVAILABLE,
+                f"data source {name} cannot be reached: {without_credentials(why)}; check the "
+                "address and the server, and try again",
+                path=name,
+            ) from error
         raise UsageError(
             Reason.DATA_MISSING,
             f"data source {name} cannot be read: {without_credentials(why)}; check the path and "
@@ -208,7 +354,7 @@ class _ZstdFile(io.RawIOBase):
 
     def read(self, size: int = -1) -> bytes:
         while not (content := self._pending.read(size)):
-            compressed = self._frame.unused_data or self._stream.read(_BUFFER_BYTES)
+            compressed = self._frame.unused_data or self._stream.read(_ZSTD_INPUT_BYTES)
             if not compressed:
                 if self._frame.eof:
                     return b""

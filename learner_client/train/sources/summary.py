@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
@@ -48,12 +48,28 @@ class Summary:
         skipped: the reason for each file that was left out, by name.
         first_bad_record: its position and its problem; empty if there is none.
         separator: what follows each document of a text.
+        warnings: doubts about the data.
+        notes: further facts, such as the mixture.
     """
 
     files: list[FileSummary] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
     first_bad_record: str = ""
     separator: str = ""
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @classmethod
+    def from_mapping(cls, values: Mapping[str, Any]) -> Summary:
+        """Reverses ``dataclasses.asdict``. Raises TypeError or KeyError."""
+        return cls(**{**values, "files": [FileSummary(**x) for x in values["files"]]})
+
+    def extend(self, other: Summary) -> None:
+        """Adds the files that were read after these."""
+        self.files += other.files
+        self.warnings += other.warnings
+        self.first_bad_record = self.first_bad_record or other.first_bad_record
+        self.separator = self.separator or other.separator
 
     @property
     def num_documents(self) -> int:
@@ -95,7 +111,10 @@ class Summary:
             count = self.num_bad_records
             records = "1 bad record:" if count == 1 else f"{count:,} bad records; the first,"
             lines.append(f"warning: skipped {records} {self.first_bad_record}")
-        return lines
+        lines += [f"warning: {x}" for x in self.warnings[:_REASONS_SHOWN]]
+        if rest := self.warnings[_REASONS_SHOWN:]:
+            lines.append(f"warning: {SUMMARY_FILE} has {len(rest):,} more warnings")
+        return lines + self.notes
 
     def save(self, folder: Path) -> None:
         """Writes ``sources.json``."""
@@ -107,7 +126,7 @@ def load_summary(folder: Path) -> Summary | None:
     """Reads ``sources.json``. Training does not need it, so a missing or bad file gives None."""
     try:
         values = json.loads((folder / SUMMARY_FILE).read_text(encoding="utf-8"))
-        return Summary(**{**values, "files": [FileSummary(**x) for x in values["files"]]})
+        return Summary.from_mapping(values)
     except (OSError, ValueError, TypeError, KeyError):
         return None
 

@@ -190,6 +190,8 @@ def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TO
     items = value if isinstance(value, list | tuple) else [value]
     if setting.kind is tuple and setting.is_choice:
         return [part.strip() for item in items for part in spellings.keyword(item).split(",")]
+    if setting.kind is tuple and setting.name.endswith("_weights"):
+        return [str(x) if type(x) in (int, float) else x for x in items]
     if setting.kind is tuple:
         return items
     if setting.is_choice:

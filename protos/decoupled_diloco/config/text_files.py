@@ -19,6 +19,12 @@ _ENCODINGS: Final = {
 _MAX_BYTES: Final = 1 << 20
 _DEEPEST: Final = 16
 """Maximum nesting of tables and lists. The parser does not limit dotted keys."""
+_DEEP_KEY: Final = re.compile(
+    r"""(?:^[ \t]*+\[*+|[{,])"""
+    r"""(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){100}""",
+    re.MULTILINE,
+)
+"""Found before parsing, because the parser's memory grows with the square of a key's depth."""
 
 _TOML_HINTS: Final = (
     (r"\xa0", "replace the non-breaking space with a plain one"),
@@ -74,6 +80,8 @@ def parse_toml(text: str) -> dict[str, Any]:
     Raises:
         ValueError: with the offending line and, for a common mistake, its remedy.
     """
+    if _DEEP_KEY.search(text):
+        raise _too_deep()
     try:
         document: dict[str, Any] = _with_plain_keys(tomllib.loads(text), 0)
     except tomllib.TOMLDecodeError as error:

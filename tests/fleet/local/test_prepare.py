@@ -16,6 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.prepare import command
 from diloco_fleet.run_files import RunFiles
 from learner_client.train.corpus import open_corpus
+from learner_client.train.data import batch_of
 from synchronizer_server.cli import SECTIONS
 from synchronizer_server.server import read_key
 
@@ -128,3 +129,47 @@ def test_default_settings_are_those_that_a_released_standby_reads(
     ours, theirs = (tomllib.loads(x.read_text())["run"] for x in paths)
     assert ours.keys() <= theirs.keys()
     assert ours["outer_optimizer"] == theirs["outer_optimizer"]
+
+
+def test_a_source_that_was_not_used_is_never_recorded(tmp_path: Path, text: Path) -> None:
+    files = RunFiles(tmp_path / "run")
+    prepare(files.root, data=text)
+    before = files.config.read_text()
+    with pytest.raises(UsageError, match=r"--data differs.*text\.txt"):
+        prepare(files.root, "--data", "new.txt")
+    assert "warning: data is ignored" in prepare(files.root, data="new.txt").output
+    assert "warning" not in prepare(files.root, "--data", str(text)).output
+    assert files.config.read_text() == before
+
+
+@pytest.mark.parametrize("kind", ["packed", "indexed"])
+def test_a_prepared_corpus_serves_other_machines(tmp_path: Path, text: Path, kind: str) -> None:
+    first, learner, leader, blind = (RunFiles(tmp_path / x / "run") for x in "abcd")
+    prepare(first.root, "--data-mode=leases", data=text, corpus_format=kind)
+    run, corpus = served(first), open_corpus(first.data)
+    text.unlink()
+    prepare(learner.root, "--data-mode=leases", data=f"file://{first.data}")
+    flags = "--data-mode=leases", "--settings-only"
+    prepare(leader.root, *flags, data=first.data)
+    prepare(
+        blind.root, *flags, data=text, corpus_hash=corpus.info.hash, data_length=run.data_length
+    )
+    assert served(learner) == served(leader) == served(blind) == run
+    assert not any(x.exists() for x in (leader.data, blind.data, learner.data / "shards"))
+    inputs, _ = batch_of(open_corpus(learner.data, corpus.info.hash), [0], 8)
+    assert bytes(inputs[0].tolist()) == b"All work"
+
+
+@pytest.mark.parametrize("weights", ["[3, 1]", "[0.75, 0.25]", '"3,1"', '["75%", "25%"]'])
+def test_weights_are_read_from_a_file(tmp_path: Path, text: Path, weights: str) -> None:
+    (other := tmp_path / "other.txt").write_text("More words. " * 200)
+    (config := tmp_path / "a.toml").write_text(f"[fleet]\ndata_weights = {weights}\n")
+    result = prepare(tmp_path / "run", f"--config={config}", "--data", str(text), str(other))
+    assert f"25.00% of the samples come from {other}" in result.output
+
+
+@pytest.mark.parametrize("form", ["{} = 1", "[{}]", "x = {{ {} = 1 }}"])
+def test_a_key_with_countless_dots_is_refused(tmp_path: Path, form: str) -> None:
+    (config := tmp_path / "a.toml").write_text(form.format('a."b".' * 50_000 + "c"))
+    with pytest.raises(UsageError, match="nested more than"):
+        prepare(tmp_path / "run", f"--config={config}")

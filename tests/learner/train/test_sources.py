@@ -9,6 +9,7 @@ import http.server
 import io
 import json
 import lzma
+import struct
 import sys
 import threading
 
@@ -167,6 +168,7 @@ def test_ids_and_bytes_are_not_mixed(folder, read):
         read(f"{path}/*")
 
 
+BYTE_IDS = np.random.RandomState(0).randint(65, size=600).astype(np.uint8)
 BROKEN = {
     "cut.jsonl.gz": (gzip.compress(LINES)[:-20], "incomplete"),
     "cut.jsonl.zst": (zstandard.compress(LINES)[:-5], "incomplete"),
@@ -182,6 +184,17 @@ BROKEN = {
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
     "page.jsonl": (b"<!DOCTYPE html><html></html>", "web page"),
     "a.jsonl.lzma": (lzma.compress(LINES, lzma.FORMAT_ALONE), "unsupported compression"),
+    "cut.jsonl": (LINES[:-5], "incomplete: line 3 is cut off"),
+    "flipped.parquet": (
+        parquet_of(TABLE, compression="none", write_page_checksum=True).replace(b"Three", b"Thrxe"),
+        "damaged",
+    ),
+    "padded.bin": (np.array([*IDS, -100], "<i4").tobytes(), "negative token id -100"),
+    "bytes.bin": (BYTE_IDS.tobytes(), "8-bit values.*--token-dtype"),
+    "header.bin": (b"\x77" * 8 + SHARDS["uint32.bin"] * 9, "unknown header.*--token-dtype"),
+    "zeros.bin": (bytes(64), "zeros.*--token-dtype"),
+    "denied.bin": (b"<?xml?>\n<Error><Code>AccessDenied</Code></Error>", "error reply"),
+    "chat.jsonl": (b'{"messages": [{"role": "user", "content": "Hi"}]}', "chat_template"),
     "a.zip": (b"PK\3\4" + LINES, "archive"),
 }
 
@@ -219,7 +232,7 @@ def test_parquet_without_pyarrow_names_the_package(folder, read, monkeypatch):
 )
 @pytest.mark.parametrize("number", [1, 4])
 def test_a_bad_record_is_skipped_and_counted(tmp_path, folder, read, *, line, problem, number):
-    path = folder({"a.jsonl": line + b"\n" + LINES if number == 1 else LINES + line})
+    path = folder({"a.jsonl": line + b"\n" + LINES if number == 1 else LINES + line + b"\n"})
     assert bytes(read(path)) == CORPUS
     summary = load_summary(tmp_path / "out")
     assert (summary.num_documents, summary.num_bad_records) == (3, 1)
@@ -255,14 +268,19 @@ CONTENTS |= {"bin": SHARDS["nanogpt.bin"], "npy": BROKEN["floats.npy"][0], "py":
 @pytest.mark.parametrize(
     ("chosen", "skipped"),
     [
-        ("a.jsonl data/b.parquet", "README.md LICENSE.txt load.py dataset_info.json logo.png"),
+        ("a.parquet data/b.parquet", "README.md LICENSE.txt load.py dataset_info.json logo.png"),
         ("data/train-00.parquet", "data/test-00.parquet validation/00.jsonl"),
-        ("test.jsonl", ""),
+        ("00.jsonl", "val.jsonl test.jsonl"),
+        ("training/train.jsonl", "training/test.jsonl"),
+        ("a.train.txt", "a.valid.txt a.test.txt README.md"),
+        ("a.txt the-test-of-time.txt", ""),
+        ("test.py train.py", ""),
+        ("a.jsonl", "a.parquet tokenizer/merges.txt SHA256SUMS.txt"),
         ("train.bin", "val.bin prepare.py readme.md meta.pkl urls.txt"),
         ("README.md b.md setup.py sub/c.rst sub/test.txt", "package.json a.bin a.npy"),
         ("train.bin", "val.bin input.md prepare.py"),
         ("README.md b.md", "train.zip"),
-        ("a.jsonl b.txt", ""),
+        ("a.jsonl", "b.txt"),
         ("README.md", ""),
     ],
 )
@@ -270,7 +288,7 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
     names = [*chosen.split(), *skipped.split(), ".hidden.txt", ".git/a.txt"]
     path = folder({x: CONTENTS.get(x.rpartition(".")[2], b"words") for x in reversed(names)})
     listing = list_sources([path])
-    assert [file.name for file, _ in listing.files] == [f"{path}/{x}" for x in chosen.split()]
+    assert [x.file.name for x in listing.entries] == [f"{path}/{x}" for x in chosen.split()]
     assert set(listing.skipped) == {f"{path}/{x}" for x in skipped.split()}
 
 
@@ -283,6 +301,20 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"README.md": b"About.", "load.py": b"pass", "train.tar": b"x"}, "most of .*train.tar"),
         ({"README.md": CARD, "urls.txt": b"a", "a.csv": b"id,body\n1,b"}, "most of .*--text-field"),
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
+        ({"test.jsonl": LINES}, "test split"),
+        ({"a.jsonl": LINES, "b.txt": LINES[9:]}, r"in/\*.jsonl' for JSON; .*in/\*.txt' for text"),
+        ({"ids_0.npy": SHARDS["a.npy"], "mask_0.npy": SHARDS["a.npy"]}, r"in/mask_\*.npy'"),
+        ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b"Not Found"}, "1.bin is damaged"),
+        ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b""}, "1.bin is damaged"),
+        ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": SHARDS["uint32.bin"]}, "1.bin .*--token-dtype"),
+        ({"0.json": LINES, "1.json": b'{"error": 1}'}, "1.json has no field"),
+        ({"a-00000-of-00002.jsonl": LINES}, "a-00001-of-00002 is missing"),
+        ({"a-00002-of-00002.jsonl": LINES}, "a-00001-of-00002 is missing"),
+        ({"state.json": b'{"_data_files": [{"filename": "a.arrow"}]}'}, "a.arrow .* missing"),
+        ({"index.json": b'{"chunks": [{"chunk_bytes": 1}]}'}, "LitData"),
+        ({"index.json": b'{"shards": [{"column_encodings": []}]}'}, "MDS"),
+        ({"0.tar": b"x", "sha256sums.txt": b"abc 0.tar"}, "WebDataset"),
+        ({"a.jsonl": b'{"\\u001b[2J": 1}'}, r"fields: \\x1b"),
     ],
 )
 def test_a_folder_whose_data_cannot_be_read_is_refused(folder, files, says):
@@ -325,7 +357,7 @@ def test_a_csv_row_is_not_taken_for_the_header(folder, read, header):
 def test_named_files_keep_their_order_and_are_read_once(folder):
     path = folder({"README.md": CARD, "b.txt": b"b", "sub/c.rst": b"c", "d.png": b"d"})
     listing = list_sources([f"{path}/**/*.rst", path, f"{path}/sub/../b.txt", f"{path}/d.png"])
-    assert [x.name for x, _ in listing.files] == [
+    assert [x.file.name for x in listing.entries] == [
         f"{path}/{x}" for x in ("sub/c.rst", "b.txt", "d.png")
     ]
     assert list(listing.skipped) == [f"{path}/README.md"]
@@ -334,7 +366,7 @@ def test_named_files_keep_their_order_and_are_read_once(folder):
 DATASET = {
     "README.md": CARD,
     "a.parquet": FORMATS["a.parquet"],
-    "b/c.json.gz": gzip.compress(LINES),
+    "b/c.parquet.gz": FORMATS["a.parquet.gz"],
 }
 
 
@@ -346,7 +378,7 @@ def test_memory_urls_are_read_with_progress(tmp_path, read):
         assert bytes(read(root, on_progress=lambda *x: seen.append(x))) == CORPUS * 2
     finally:
         filesystem.rm(root, recursive=True)
-    total = len(DATASET["a.parquet"]) + len(DATASET["b/c.json.gz"])
+    total = len(DATASET["a.parquet"]) + len(DATASET["b/c.parquet.gz"])
     assert seen == sorted(seen)
     assert seen[0][0] < total
     assert seen[-1] == (total, total)
@@ -375,3 +407,153 @@ def test_http_urls_are_read_and_stored_without_their_query(tmp_path, server, rea
 def test_a_bad_url_is_refused(server, read, url, says):
     with pytest.raises(UsageError, match=says):
         read(url.format(server))
+
+
+def chosen_in(path, source=""):
+    return [x.file.name.removeprefix(f"{path}/") for x in list_sources([path + source]).entries]
+
+
+def test_a_saved_dataset_gives_the_files_of_its_state(folder):
+    state = b'{"_data_files": [{"filename": "data.arrow"}]}'
+    files = dict.fromkeys(("data.arrow", "cache-1.arrow"), FORMATS["stream.arrow"])
+    files["state.json"] = state
+    path = folder({f"{split}/{x}": files[x] for split in ("train", "test") for x in files})
+    assert chosen_in(path) == ["train/data.arrow"]
+    assert chosen_in(path, "/test") == ["test/data.arrow"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    "configs",
+    [
+        "[{data_files: [{split: train, path: en/*}, {split: test, path: [de/*]}]}]",
+        "[{config_name: de, data_dir: de}, {config_name: en, data_dir: en, default: true}]",
+        "[{config_name: fr, data_files: fr/*}, {config_name: en, data_files: ./en/**.jsonl}]",
+    ],
+)
+def test_a_dataset_card_decides_the_files(folder, configs, encoding):
+    card = f"---\r\nconfigs: {configs}\r\n---\r\n".encode(encoding)
+    path = folder({"README.md": card, "en/a.jsonl": LINES, "de/a.jsonl": LINES})
+    assert chosen_in(path) == ["en/a.jsonl"]
+
+
+@pytest.mark.parametrize(
+    ("configs", "says"),
+    [
+        ("[{config_name: a, data_dir: de}, {config_name: b, data_dir: en}]", r"/en/\*\*' for b"),
+        ("[{data_files: [en/*, fr/*]}]", r"fr/\* is damaged or incomplete"),
+        ("[{data_files: 3}]", "invalid `configs`"),
+    ],
+)
+def test_a_card_that_does_not_decide_is_refused(folder, configs, says):
+    card = f"---\nconfigs: {configs}\n---\n".encode()
+    with pytest.raises(UsageError, match=says):
+        chosen_in(folder({"README.md": card, "en/a.jsonl": LINES, "de/a.jsonl": LINES}))
+
+
+def test_a_pattern_takes_a_test_split_only_by_name_and_warns_of_gaps(folder):
+    path = folder({"train-000-of-002.jsonl": LINES, "test.jsonl": LINES})
+    assert chosen_in(path, "/*.jsonl") == ["train-000-of-002.jsonl"]
+    assert chosen_in(path, "/test*") == ["test.jsonl"]
+    assert "1 of 2" in list_sources([f"{path}/*.jsonl"]).warnings[0]
+
+
+MEGATRON_INDEX = struct.pack("<9sQBQQ2i2q", b"MMIDIDX", 1, 1, 2, 0, 100, 500, 0, 100)
+
+
+@pytest.mark.parametrize("source", ["", "/a.*"])
+@pytest.mark.parametrize(
+    ("name", "ids", "index"),
+    [
+        ("a.bin", BYTE_IDS, {"a.idx": MEGATRON_INDEX}),
+        ("a.ds", np.array(IDS, "<u4"), {"a.ds.index": struct.pack("<2Q", 8, len(IDS))}),
+    ],
+)
+def test_an_index_decides_the_shard_and_its_length(folder, read, *, source, name, ids, index):
+    half = ids[: len(ids) // 2].tobytes()
+    path = folder({name: half, "cache/train-shuffle_index.npy": SHARDS["a.npy"], **index})
+    with pytest.raises(UsageError, match=f"{name} .* its index says {len(ids)}"):
+        read(path + source)
+    assert read(folder({name: ids.tobytes()}) + source) == ids.tolist()
+
+
+def test_token_dtype_settles_an_uncertain_width(folder, read):
+    assert read(folder({"a.bin": BYTE_IDS.tobytes()}), token_dtype="uint8") == BYTE_IDS.tolist()
+
+
+@pytest.mark.parametrize("dtype", ["<u2", "<u4", "<i8"])
+@pytest.mark.parametrize("vocab_size", [4, 65, 1000, 65536])
+def test_the_width_of_ordinary_ids_is_evident(folder, read, dtype, vocab_size):
+    ids = np.random.RandomState(0).randint(vocab_size, size=1000)
+    assert read(folder({"a.bin": ids.astype(dtype).tobytes()})) == ids.tolist()
+
+
+def test_a_long_run_of_zeros_gets_a_warning(tmp_path, folder, read):
+    read(folder({"a.bin": SHARDS["nanogpt.bin"] + bytes(40_000)}))
+    assert "a.bin has 16,384 or more zeros" in load_summary(tmp_path / "out").warnings[0]
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
+def test_input_ids_are_read_without_their_padding(folder, read, name):
+    row = {"input_ids": [*IDS, 7, 7], "attention_mask": [1] * len(IDS) + [0, 0]}
+    table = parquet_of(pyarrow.Table.from_pylist([row]))
+    assert read(folder({name: json.dumps(row).encode() if "json" in name else table})) == IDS
+
+
+@pytest.mark.parametrize("cell", [b'"Go," she said.', b'"""Go,"" she said."'])
+def test_tsv_is_read_with_plain_or_doubled_quotes(folder, read, cell):
+    path = folder({"a.tsv": b"id\ttext\n0\t" + cell + b"\n"})
+    assert bytes(read(path)) == b'"Go," she said.\n\n\n\n'
+
+
+@pytest.fixture
+def small_limits(monkeypatch):
+    monkeypatch.setattr(records, "_PIECE_CHARACTERS", 50)
+    monkeypatch.setattr(records, "_MAX_RECORD_CHARACTERS", 80)
+
+
+@pytest.mark.usefixtures("small_limits")
+@pytest.mark.parametrize("indent", [None, 1])
+def test_an_object_above_the_limit_has_its_records_streamed(folder, read, indent):
+    content = json.dumps({"version": 1, "data": RECORDS, "count": 3}, indent=indent)
+    assert bytes(read(folder({"a.json": content.encode()}))) == CORPUS
+
+
+@pytest.mark.usefixtures("small_limits")
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("a.jsonl", b'{"text": "' + b"x" * 200 + b'"}'),
+        ("a.jsonl", LINES + b'{"text": "' + b"x" * 200 + b'"}'),
+        ("a.json", json.dumps({"train": RECORDS, "test": RECORDS}).encode()),
+        ("a.csv", b"text\n" + b"x" * 200),
+    ],
+    ids=range(4),
+)
+def test_a_record_above_the_limit_is_refused(folder, read, name, content):
+    with pytest.raises(UsageError, match="limit of 80 characters"):
+        read(f"{folder({name: content})}/{name}")
+
+
+@pytest.mark.parametrize("fault", ["drop", 503])
+def test_a_download_continues_after_a_passing_fault(folder, server, read, monkeypatch, fault):
+    text, handler = (
+        b"".join(b"%d " % x for x in range(50_000)),
+        http.server.SimpleHTTPRequestHandler,
+    )
+    folder({"a.txt": text})
+    plan, serve = [None, fault, fault], handler.do_GET
+
+    def serve_badly(request):
+        match plan.pop(0) if plan else None:
+            case None:
+                serve(request)
+            case "drop":
+                with request.send_head() as file:
+                    request.wfile.write(file.read(200_000))
+            case status:
+                request.send_error(status)
+
+    monkeypatch.setattr(handler, "do_GET", serve_badly)
+    assert bytes(read(f"{server}/a.txt", held_out_fraction=0.01)) == text + b"\n\n"
+    assert not plan

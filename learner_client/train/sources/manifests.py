@@ -1,0 +1,143 @@
+"""Reads the files in which a dataset lists its own shards."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from decoupled_diloco.config.text_files import without_mark
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.errors import some_of
+from learner_client.train.sources.names import Split, split_of
+from learner_client.train.sources.streams import DataFile, IncompleteFileError, unreadable
+
+Folder = Mapping[str, DataFile]
+"""Files by their path below a folder."""
+
+_MAX_BYTES: Final = 1 << 26
+_FRONT_MATTER: Final = re.compile(rb"\s*---[ \t]*\r?\n(.*?)^---", re.DOTALL | re.MULTILINE)
+
+
+def card_of(folder: Folder) -> DataFile | None:
+    """Returns the folder's README if it is a dataset card, which begins with YAML."""
+    card = next((file for path, file in folder.items() if path.lower() == "readme.md"), None)
+    return card if card and re.match(rb"\s*---\s*\n", without_mark(card.head())) else None
+
+
+def listed_files(folder: Folder) -> dict[str, Split | None]:
+    """Returns the paths that the folder's manifests list, with their splits; empty without any.
+
+    Raises:
+        UsageError: DATA_BINARY if a manifest is damaged, lists a missing file, or belongs to a
+            format that cannot be read; CONFIG_CONFLICT for a card with several configurations.
+    """
+    listed: dict[str, Split | None] = {}
+    for path, file in folder.items():
+        parent, name = posixpath.split(path)
+        if name == "index.json":
+            refuse_streaming_format(file)
+        elif name == "shards.json" and file.head().startswith(b'{"shares"'):
+            raise unreadable(
+                file.name,
+                "belongs to a prepared corpus; give its folder as the only source, or its shards "
+                "by a pattern",
+            )
+        elif name == "state.json":
+            listed |= dict.fromkeys(_saved_dataset(file, parent, folder), split_of(parent))
+    card = card_of(folder)
+    return listed or (dict(_card_files(card, folder)) if card else {})
+
+
+def refuse_streaming_format(index: DataFile) -> None:
+    """Raises UsageError (DATA_BINARY) for the ``index.json`` of LitData or MosaicML Streaming."""
+    head = index.head()
+    for key, name, library in (
+        (b'"chunk_bytes"', "LitData", "litdata"),
+        (b'"column_encodings"', "MDS", "streaming"),
+    ):
+        if key in head:
+            raise unreadable(
+                index.name,
+                f"describes {name} shards, which cannot be read; convert them to JSON lines or "
+                f".npy with {library}.StreamingDataset, or use that class in your own script",
+            )
+
+
+def _content(manifest: DataFile) -> bytes:
+    with manifest.open() as stream:
+        return without_mark(stream.read(_MAX_BYTES))
+
+
+def _saved_dataset(state: DataFile, parent: str, folder: Folder) -> list[str]:
+    """Returns the shards in a ``state.json`` of ``Dataset.save_to_disk``."""
+    if b'"_data_files"' not in (content := _content(state)):
+        return []
+    try:
+        paths = [posixpath.join(parent, x["filename"]) for x in json.loads(content)["_data_files"]]
+    except (ValueError, TypeError, KeyError, RecursionError) as error:
+        raise IncompleteFileError(state.name, "its list of files does not parse") from error
+    for path in paths:
+        if path not in folder:
+            raise IncompleteFileError(path, f"{state.name} lists it, but it is missing")
+    return paths
+
+
+def _card_files(card: DataFile, folder: Folder) -> Iterator[tuple[str, Split | None]]:
+    """Yields the files of the card's default configuration, or of the only one that is there."""
+    from fsspec.utils import glob_translate  # noqa: PLC0415 - slow to import
+
+    def matches(pattern: str) -> list[str]:
+        plain = re.sub(r"\*\*(?=[^/])", "**/*", re.sub(r"(?<=[^/])\*\*", "*", pattern))
+        return list(filter(re.compile(glob_translate(plain)).match, folder))
+
+    configurations = _configurations(card)
+    present = {x: parts for x, parts in configurations.items() if any(map(matches, parts))}
+    if len(present) > 1 and "default" not in present:
+        root = posixpath.dirname(card.name)
+        choices = [
+            f"'{root}/{min(parts, key=lambda x: parts[x] is not Split.TRAIN)}' for {name}"
+            for name, parts in present.items()
+        ]
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{card.name} lists several configurations; choose with --data: {some_of(choices)}",
+        )
+    for pattern, split in (present.get("default") or next(iter(present.values()), {})).items():
+        paths = matches(pattern)
+        if not paths and split in {Split.TRAIN, None}:
+            remedy = "download it, or choose the other files with a pattern"
+            raise IncompleteFileError(pattern, f"{card.name} lists it, but it is missing", remedy)
+        yield from ((path, split or split_of(path)) for path in paths)
+
+
+def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
+    """Returns the patterns of each configuration with their splits."""
+    front = _FRONT_MATTER.match(_content(card))
+    if not front or b"configs" not in front[1]:
+        return {}
+    import yaml  # noqa: PLC0415 - needed only for cards
+
+    try:
+        return {
+            "default" if x.get("default") else str(x.get("config_name")): dict(_patterns(x))
+            for x in yaml.safe_load(front[1]).get("configs") or ()
+            if isinstance(x, dict)  # Early cards list only names.
+        }
+    except (yaml.YAMLError, AttributeError, KeyError, TypeError, RecursionError) as error:
+        raise unreadable(
+            card.name, "has invalid `configs`; repair its YAML, or choose the files with a pattern"
+        ) from error
+
+
+def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, Split | None]]:
+    root = configuration.get("data_dir") or ""
+    entries = configuration.get("data_files") or (["**"] if root else [])
+    if isinstance(entries, dict):
+        entries = [{"split": split, "path": paths} for split, paths in entries.items()]
+    for entry in [entries] if isinstance(entries, str) else entries:
+        split, paths = ("", entry) if isinstance(entry, str) else (entry["split"], entry["path"])
+        for path in [paths] if isinstance(paths, str) else paths:
+            yield posixpath.normpath(posixpath.join(root, path)), split_of(str(split))

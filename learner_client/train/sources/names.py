@@ -1,0 +1,81 @@
+"""Reads a file's role from its name: its split, its series, or that it only accompanies data."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from pathlib import PurePosixPath
+from typing import Final
+
+
+class Split(StrEnum):
+    """The parts of a dataset."""
+
+    TRAIN = "train"
+    VALIDATION = "validation"
+    TEST = "test"
+
+
+SPLITS: Final = {
+    **dict.fromkeys(("train", "training"), Split.TRAIN),
+    **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), Split.VALIDATION),
+    **dict.fromkeys(("evaluation", "held", "heldout", "holdout"), Split.VALIDATION),
+    **dict.fromkeys(("test", "testing"), Split.TEST),
+}
+
+_DOCUMENTATION: Final = re.compile(
+    r"(readme|licen[cs]e|copying|notice|citation|changelog|datasheet|requirements)(\W.*)?"
+)
+_METADATA: Final = re.compile(
+    r"(dataset_infos?|dataset_dict|state|corpus|tokenizer(_config)?|vocab)\.json"
+    r"|(merges|vocab|(md5|sha\d*|check)sums?)\.txt"
+    r"|.*\.(idx|ds\.(index|metadata|loss))"
+)
+_NUMBER: Final = re.compile(r"(?<![a-z\d])[\da-f-]{16,}(?![a-z\d])|\d+")
+_ONE_OF: Final = re.compile(r"(.*?)(\d+)[-_]of[-_](\d{3,7})(?!\d)[^/]*")
+
+
+def is_documentation(path: str) -> bool:
+    """Whether a file is a README, a license or the like."""
+    return bool(_DOCUMENTATION.fullmatch(PurePosixPath(path).name.lower()))
+
+
+def is_metadata(path: str) -> bool:
+    """Whether a file is a manifest, an index, a list of checksums or part of a tokenizer."""
+    return bool(_METADATA.fullmatch(PurePosixPath(path).name.lower()))
+
+
+def words_of(name: str) -> list[str]:
+    """Returns the runs of letters in a name, in lower case."""
+    return re.findall("[a-z]+", name.lower())
+
+
+def split_of(path: str) -> Split | None:
+    """Returns the split that the innermost part of a path names, if any."""
+    for part in reversed(path.split("/")):
+        named = {SPLITS[word] for word in words_of(part) if word in SPLITS}
+        if named:
+            return next(split for split in Split if split in named)
+    return None
+
+
+def series_of(path: str) -> str:
+    """Returns a glob pattern for the file names that differ from this one only in numbers."""
+    return re.sub(r"\*+", "*", _NUMBER.sub("*", PurePosixPath(path).name))
+
+
+def incomplete_series(names: Iterable[str]) -> Iterator[str]:
+    """Describes each series of names like ``00001-of-00004`` that lacks members."""
+    found: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
+    for name in names:
+        if match := _ONE_OF.fullmatch(name):
+            found[match[1], match[3]].add(int(match[2]))
+    for (prefix, total), numbers in found.items():
+        if len(numbers) < (count := int(total)):
+            first = next(x for x in range(int(count in numbers), count) if x not in numbers)
+            yield (
+                f"shard {prefix}{first:0{len(total)}}-of-{total} is missing, and "
+                f"{len(numbers)} of {count} are there"
+            )

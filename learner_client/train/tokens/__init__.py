@@ -1,0 +1,1 @@
+"""Stores the tokens of a corpus and reads them back."""

@@ -1,0 +1,144 @@
+"""Reads a few files into one shard, and records the result so that the work is never repeated."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, Final
+
+import numpy as np
+
+from decoupled_diloco.storage.files import fsync_path, storage_errors, write_file
+from learner_client.train.sources.listing import Entry
+from learner_client.train.sources.reading import Reading, TokenReader
+from learner_client.train.sources.streams import OnBytes
+from learner_client.train.sources.summary import Summary
+from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
+from learner_client.train.tokens.shards import DTYPES, Shard, digest_of, dtype_for
+
+PART_BYTES: Final = 1 << 25
+"""Stored bytes of small files that are read together. The hash of an index depends on it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Part:
+    """The result of a `Task`.
+
+    Attributes:
+        shard: the tokens.
+        digests: those of its blocks, in hexadecimal.
+        highest: the highest id.
+        summary: the files that were read.
+    """
+
+    shard: Shard
+    digests: str
+    highest: int
+    summary: Summary
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """Consecutive files of one source.
+
+    Attributes:
+        entries: the files.
+        avoids_copy: True for a single token shard that stays where it is, if it can.
+    """
+
+    entries: list[Entry]
+    avoids_copy: bool
+
+    @property
+    def size(self) -> int:
+        """Stored bytes."""
+        return sum(x.file.size for x in self.entries)
+
+    def key(self, reading: Reading) -> str:
+        """Returns a name that changes with anything that the result depends on."""
+        tokenizer = reading.tokenizer and (reading.tokenizer.name, reading.tokenizer.end_of_text)
+        files = [
+            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source, x.layout)
+            for x in self.entries
+        ]
+        inputs = ascii((tokenizer, reading.text_field, self.avoids_copy, files))
+        return hashlib.sha256(inputs.encode()).hexdigest()[:32]
+
+
+def tasks_for(entries: Sequence[Entry], *, in_place: bool) -> list[Task]:
+    """Groups files in a way that depends only on their order and sizes."""
+    tasks: list[Task] = []
+    room = 0
+    for entry in entries:
+        is_alone = in_place and entry.layout is not None
+        if is_alone or room <= 0 or tasks[-1].entries[0].source != entry.source:
+            tasks.append(Task([], is_alone))
+            room = 0 if is_alone else PART_BYTES
+        tasks[-1].entries.append(entry)
+        room -= entry.file.size
+    return tasks
+
+
+def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
+    """Returns the result that `run_task` left in a folder, if there is one."""
+    try:
+        values = json.loads((folder / f"{task.key(reading)}.json").read_bytes())
+        shard, summary = Shard(**values["shard"]), Summary.from_mapping(values["summary"])
+        part = Part(**{**values, "shard": shard, "summary": summary})
+    except (OSError, ValueError, TypeError, KeyError):
+        return None
+    return None if shard.is_in_folder and not (folder / shard.location).exists() else part
+
+
+def run_task(task: Task, reading: Reading, folder: Path, on_bytes: OnBytes) -> None:
+    """Reads the files, and leaves the result for `finished_part`. Raises like `TokenReader`."""
+    reader, key, first = TokenReader(reading, on_bytes), task.key(reading), task.entries[0]
+    chunks = (ids for entry in task.entries for ids in reader.read_file(entry))
+    with storage_errors(folder, "writing"):
+        if task.avoids_copy and first.layout and (location := first.file.location()):
+            part = _part(reader, chunks, location, first.layout.dtype, first.layout.offset)
+        else:
+            width = max(x.layout.dtype.itemsize if x.layout else 4 for x in task.entries)
+            vocab_size = min(reading.vocab_size, 256**width)
+            part = write_part(reader, chunks, folder / f"{key}.npy", vocab_size)
+        part = dataclasses.replace(part, shard=dataclasses.replace(part.shard, source=first.source))
+        write_file(folder / f"{key}.json", json.dumps(dataclasses.asdict(part)))
+
+
+def write_part(reader: TokenReader, chunks: Iterable[Ids], path: Path, vocab_size: int) -> Part:
+    """Writes the ids that a reader yields to a ``.npy`` file."""
+    dtype = DTYPES[dtype_for(vocab_size)]
+    with path.open("w+b") as file:
+        offset = _write_header(file, dtype, 0)
+        file.writelines(ids.astype(dtype, copy=False).data for ids in chunks)
+        _write_header(file, dtype, (file.tell() - offset) // dtype.itemsize)
+        blocks = iter(lambda: file.read(BLOCK_TOKENS * dtype.itemsize), b"")
+        part = _part(reader, (np.frombuffer(x, dtype) for x in blocks), path.name, dtype, offset)
+    fsync_path(path)
+    return part
+
+
+def _write_header(file: IO[bytes], dtype: np.dtype[Any], length: int) -> int:
+    """Returns the size of the header, which NumPy keeps the same for any length."""
+    file.seek(0)
+    header = {"descr": dtype.str, "fortran_order": False, "shape": (length,)}
+    np.lib.format.write_array_header_1_0(file, header)
+    return file.tell()
+
+
+def _part(
+    reader: TokenReader, blocks: Iterable[Ids], location: str, dtype: np.dtype[Any], offset: int
+) -> Part:
+    digests = b"".join(map(digest_of, blocks))
+    shard = Shard(
+        location=location,
+        dtype=dtype.str,
+        offset=offset,
+        num_tokens=sum(x.num_tokens for x in reader.summary.files),
+        digest=hashlib.sha256(digests).hexdigest(),
+    )
+    return Part(shard=shard, digests=digests.hex(), highest=reader.highest, summary=reader.summary)

@@ -1,0 +1,132 @@
+"""Decides what a corpus is made of and how it is stored, before any file is read whole."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.errors import some_of
+from learner_client.train.sources.listing import list_sources
+from learner_client.train.sources.names import Split
+from learner_client.train.sources.streams import without_credentials
+from learner_client.train.sources.summary import MAX_BAD_FRACTION, Summary
+from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
+from learner_client.train.tokens.mixture import TURNS
+from learner_client.train.tokens.parts import Task, tasks_for
+
+_FORMATS: Final = (AUTO, "packed", "indexed")
+_INDEXED_FROM_BYTES: Final = 1 << 30
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CorpusOptions:
+    """The settings that shape a corpus; see docs/data.md.
+
+    Attributes:
+        text_field: the field of a record that holds the text.
+        max_bad_fraction: share of the records that may be skipped.
+        token_dtype: the type of ids that have neither header nor index.
+        data_weights: a number for each source, or several separated by commas.
+        held_out_data: sources to evaluate on.
+        held_out_fraction: share of the tokens kept for evaluation, without such sources.
+        corpus_format: ``packed``, ``indexed``, or ``auto`` to choose by size.
+
+    Raises:
+        UsageError: CONFIG_INVALID or CONFIG_CONFLICT.
+    """
+
+    text_field: str = "text"
+    max_bad_fraction: float = MAX_BAD_FRACTION
+    token_dtype: str = AUTO
+    data_weights: Sequence[str | float] = ()
+    held_out_data: Sequence[str] = ()
+    held_out_fraction: float = 0.05
+    corpus_format: str = AUTO
+
+    def __post_init__(self) -> None:
+        if not 0.0 < self.held_out_fraction < 1.0:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"held-out fraction {self.held_out_fraction} is not between 0 and 1; 0.05 is usual",
+            )
+        for name, allowed in (("token_dtype", TOKEN_DTYPES), ("corpus_format", _FORMATS)):
+            if (value := getattr(self, name)) not in allowed:
+                raise UsageError(
+                    Reason.CONFIG_INVALID, f"{name} is {value!r}; use one of {', '.join(allowed)}"
+                )
+        if self.data_weights and self.corpus_format == "packed":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "a packed corpus has no weights; leave out corpus_format"
+            )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The work that makes a corpus.
+
+    Attributes:
+        train: the files to train on.
+        held_out: the files to evaluate on, if they are separate.
+        shares: each source's fraction of the samples; empty without weights.
+        is_indexed: whether the tokens stay in shards.
+        summary: the files that are skipped, and notes on the choice.
+    """
+
+    train: list[Task]
+    held_out: list[Task]
+    shares: list[float]
+    is_indexed: bool
+    summary: Summary
+
+
+def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
+    """Lists the sources. Raises like `list_sources`, and CONFIG_INVALID for unusable weights."""
+    shares = _shares(options.data_weights, len(sources))
+    train, held_out = (
+        list_sources(x, options.text_field, token_dtype=options.token_dtype, split=split)
+        for x, split in ((sources, Split.TRAIN), (options.held_out_data, Split.VALIDATION))
+    )
+    reserved = {x.file.identity: x.file.name for x in held_out.entries}
+    entries = [x for x in train.entries if x.file.identity not in reserved]
+    if sources and not entries:
+        raise UsageError(
+            Reason.DATA_EMPTY,
+            "held_out_data takes all files of the data; name a validation split, or leave it out",
+        )
+    used = {x.file.name for x in (*entries, *held_out.entries)}
+    skipped = {x: why for x, why in (held_out.skipped | train.skipped).items() if x not in used}
+    notes = [
+        f"{share:.2%} of the samples come from {without_credentials(source)}"
+        for source, share in zip(sources, shares, strict=False)
+    ]
+    notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
+    is_indexed = options.corpus_format == "indexed"
+    if options.corpus_format == AUTO:
+        is_indexed = bool(shares) or sum(x.file.size for x in entries) >= _INDEXED_FROM_BYTES
+    return Plan(
+        train=tasks_for(entries, in_place=is_indexed),
+        held_out=tasks_for(held_out.entries, in_place=True),
+        shares=shares,
+        is_indexed=is_indexed,
+        summary=Summary(skipped=skipped, warnings=train.warnings, notes=notes),
+    )
+
+
+def _shares(weights: Sequence[str | float], num_sources: int) -> list[float]:
+    words = " ".join(map(str, weights)).replace(",", " ").split()
+    try:
+        numbers = [float(word.removesuffix("%")) for word in words]
+        total = math.fsum(numbers)
+    except (ValueError, OverflowError):
+        numbers, total = [], math.nan
+    is_valid = 0 < total < math.inf and min(numbers) * TURNS >= total
+    if words and not (is_valid and len(numbers) == num_sources):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"data_weights is {','.join(words)!r}; give a number for each of the {num_sources} "
+            f"sources, each at least 1/{TURNS} of their sum, and put patterns in quotes",
+        )
+    return [round(x / total, 8) for x in numbers]
