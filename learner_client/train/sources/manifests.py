@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 from decoupled_diloco.config.text_files import without_mark
@@ -32,7 +32,7 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
 
     Raises:
         UsageError: DATA_BINARY if a manifest is damaged, lists a missing file, or belongs to a
-            format that cannot be read; CONFIG_CONFLICT for a card with several configurations.
+            format that cannot be read; CONFIG_CONFLICT if there are several datasets.
     """
     listed: dict[str, Split | None] = {}
     for path, file in folder.items():
@@ -47,8 +47,24 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
             )
         elif name == "state.json":
             listed |= dict.fromkeys(_saved_dataset(file, parent, folder), split_of(parent))
+    if listed:
+        _refuse_other_records(folder, listed)
+        return listed
     card = card_of(folder)
-    return listed or (dict(_card_files(card, folder)) if card else {})
+    return dict(_card_files(card, folder)) if card else {}
+
+
+def _refuse_other_records(folder: Folder, listed: Collection[str]) -> None:
+    """A ``state.json`` speaks only for its own folder, so records elsewhere are a second choice."""
+    saved = tuple({posixpath.join(posixpath.dirname(path), "") for path in listed})
+    for path, file in folder.items():
+        if file.suffix in {".jsonl", ".parquet", ".arrow"} and not path.startswith(saved):
+            dataset = posixpath.dirname(folder[next(iter(listed))].name)
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the saved dataset {dataset} and files like {file.name} could both be the data; "
+                "give --data that folder, a pattern for those files, or both",
+            )
 
 
 def refuse_streaming_format(index: DataFile) -> None:

@@ -19,9 +19,9 @@ from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Form
 from learner_client.train.sources.manifests import Folder, card_of, listed_files
 from learner_client.train.sources.names import Split
 from learner_client.train.sources.records import first_records
-from learner_client.train.sources.streams import IncompleteFileError
+from learner_client.train.sources.streams import DataFile, IncompleteFileError
 from learner_client.train.sources.summary import describe_skipped
-from learner_client.train.sources.token_shards import header_layout, index_name
+from learner_client.train.sources.token_shards import header_layout, index_name, is_index
 
 REQUESTS_AT_ONCE: Final = 16
 
@@ -29,6 +29,7 @@ _OUTWEIGHS: Final = 10
 """A family with this many times the bytes of other files makes them incidental."""
 _GENERAL_SUFFIXES: Final = frozenset({".json", ".csv", ".tsv", ".bin", ".npy"})
 """Configurations, statistics and weights have these suffixes too."""
+_UNFINISHED: Final = frozenset({".aria2", ".crdownload", ".incomplete", ".part", ".partial"})
 _INDEXED: Final = "token shards with an index"
 _FAMILIES_SHOWN: Final = 8
 
@@ -73,6 +74,7 @@ class Selection:
                 DATA_BINARY for a damaged shard; and as `listed_files`.
         """
         listed = listed_files(self._files)
+        self._refuse_traces_of_shards()
         self._skip(filter(names.is_metadata, self._left), "metadata")
         unknown = [path for path, file in self._left.items() if file.suffix not in BY_SUFFIX]
         self._skip(unknown, "unknown suffix")
@@ -85,6 +87,19 @@ class Selection:
             self._choose_without_manifest(unknown)
         if not self.formats:
             raise self._refusal(f"folder {self._source} holds no training data", self._files)
+
+    def _refuse_traces_of_shards(self) -> None:
+        """Refuses an index or an unfinished download whose shard is not there."""
+        indexed = {self._index_of(x) for x, y in self._files.items() if y.suffix in SHARD_SUFFIXES}
+        for path, file in self._files.items():
+            stem, suffix = posixpath.splitext(path)
+            if suffix in _UNFINISHED and DataFile(stem, stem, 0).suffix in SHARD_SUFFIXES:
+                raise IncompleteFileError(file.name, "its download has not finished", "finish it")
+            if suffix in {".idx", ".index"} and path not in indexed and is_index(file):
+                raise IncompleteFileError(file.name, "the shard of this index is missing")
+
+    def _index_of(self, path: str) -> str:
+        return posixpath.join(posixpath.dirname(path), index_name(self._files[path]))
 
     def _choose_without_manifest(self, unknown: list[str]) -> None:
         has_card = card_of(self._files) is not None
@@ -117,10 +132,12 @@ class Selection:
         texts = {x for x, file in self._left.items() if BY_SUFFIX.get(file.suffix) is Format.TEXT}
         plain = {x for x in texts if self._left[x].suffix in {".txt", ".text"}}
         named = (set(names.words_of(x.partition(".")[0].partition("/")[0])) for x in plain)
+        last_words = {word for x in plain for word in names.words_of(x)[-2:-1]}
         is_dataset = (
             has_card
             or {Split.TRAIN} < {splits[x] for x in plain} - {None}
             or any(words and words <= names.SPLITS.keys() for words in named)
+            or (texts - self._documentation() <= plain and last_words & names.SPLITS.keys())
         )
         return splits | dict.fromkeys(texts - plain if is_dataset else texts)
 
@@ -190,8 +207,9 @@ class Selection:
     def _one_family(self, paths: list[str]) -> list[str]:
         """Returns the family that is the data, and skips the others."""
         families: defaultdict[str, list[str]] = defaultdict(list)
+        indexed = {names.series_of(x) for x in paths if self._index_of(x) in self._files}
         for path in paths:
-            families[self._family_of(path)].append(path)
+            families[self._family_of(path, indexed)].append(path)
         if len(families) < 2:
             return paths
         shards = [x for x in families if x != Format.TEXT]
@@ -215,12 +233,12 @@ class Selection:
             path=self._source,
         )
 
-    def _family_of(self, path: str) -> str:
+    def _family_of(self, path: str, indexed_series: set[str]) -> str:
         if self.formats[path] is not Format.TOKENS:
             return self.formats[path]
         # Masks, labels and offsets are integer arrays too, and differ from ids only in name.
-        index = posixpath.join(posixpath.dirname(path), index_name(self._files[path]))
-        return _INDEXED if index in self._files else f"the arrays {names.series_of(path)}"
+        series = names.series_of(path)
+        return _INDEXED if series in indexed_series else f"the arrays {series}"
 
     def _patterns(self, family: list[str]) -> str:
         depth = "**/" if any("/" in path for path in family) else ""

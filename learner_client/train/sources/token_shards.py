@@ -68,6 +68,11 @@ def index_name(file: DataFile) -> str:
     return stem + (".ds.index" if file.suffix == ".ds" else ".idx")
 
 
+def is_index(file: DataFile) -> bool:
+    """Whether a file is an index of datatrove or Megatron."""
+    return file.name.endswith(".ds.index") or file.head().startswith(_MEGATRON_MAGIC)
+
+
 def index_of(file: DataFile) -> DataFile | None:
     """Returns the index beside a shard, if it has one."""
     return file.sibling(index_name(file)) if file.suffix in {".bin", ".ds"} else None

@@ -274,6 +274,7 @@ CONTENTS |= {"bin": SHARDS["nanogpt.bin"], "npy": BROKEN["floats.npy"][0], "py":
         ("training/train.jsonl", "training/test.jsonl"),
         ("a.train.txt", "a.valid.txt a.test.txt README.md"),
         ("a.txt the-test-of-time.txt", ""),
+        ("wiki.txt", "wiki.test.txt"),
         ("test.py train.py", ""),
         ("a.jsonl", "a.parquet tokenizer/merges.txt SHA256SUMS.txt"),
         ("train.bin", "val.bin prepare.py readme.md meta.pkl urls.txt"),
@@ -301,6 +302,8 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"README.md": b"About.", "load.py": b"pass", "train.tar": b"x"}, "most of .*train.tar"),
         ({"README.md": CARD, "urls.txt": b"a", "a.csv": b"id,body\n1,b"}, "most of .*--text-field"),
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
+        ({"0.jsonl": LINES, "1.jsonl.gz.part": b"x"}, "download has not finished"),
+        ({"0.bin": SHARDS["nanogpt.bin"], "1.idx": b"MMIDIDX\0\0"}, "1.idx .* shard .* missing"),
         ({"test.jsonl": LINES}, "test split"),
         ({"a.jsonl": LINES, "b.txt": LINES[9:]}, r"in/\*.jsonl' for JSON; .*in/\*.txt' for text"),
         ({"ids_0.npy": SHARDS["a.npy"], "mask_0.npy": SHARDS["a.npy"]}, r"in/mask_\*.npy'"),
@@ -420,6 +423,8 @@ def test_a_saved_dataset_gives_the_files_of_its_state(folder):
     path = folder({f"{split}/{x}": files[x] for split in ("train", "test") for x in files})
     assert chosen_in(path) == ["train/data.arrow"]
     assert chosen_in(path, "/test") == ["test/data.arrow"]
+    with pytest.raises(UsageError, match=r"raw\.jsonl could both be the data"):
+        chosen_in(folder({"raw.jsonl": LINES}))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
