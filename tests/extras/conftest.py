@@ -7,6 +7,9 @@ import os
 
 import pytest
 
+# transformers would import torchao during some test, whose log would get its warnings.
+import torchao.prototype.mx_formats  # noqa: F401
+
 from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
 from learner_client import wait_for_settings

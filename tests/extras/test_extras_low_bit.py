@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor, wait
+import asyncio
+import functools
 
 import pytest
 import torch
@@ -12,11 +13,14 @@ from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torchao.optim import AdamW4bit, AdamW8bit, AdamWFp8
 
-from learner_client import Learner, OptimizerState
+from learner_client import OptimizerState
 from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.model.subclasses import decoded
 from learner_client.model.tensors import local_tensor
+from tests.learner.test_loops_in_a_fleet import learner_of, train_until
+from tests.support.learner.learner_kit import make_settings
+from tests.support.synchronizer.fake_learner import serving
 
 ROUNDING = {AdamW8bit: 0.02, AdamW4bit: 0.2, AdamWFp8: 0.01}
 """Relative error of quantizing a state again. A lost state has an error of 1."""
@@ -38,7 +42,8 @@ def build(kind, dtype=torch.float32):
 
 
 def step(model, optimizer, factor=1.0):
-    inputs = torch.randn(32, WIDTH, dtype=model[0].weight.dtype)
+    generator = torch.Generator().manual_seed(0)  # One batch, so that losses are comparable.
+    inputs = torch.randn(32, WIDTH, dtype=model[0].weight.dtype, generator=generator)
     loss = (model(inputs) - inputs).square().mean() * factor
     loss.backward()
     optimizer.step()
@@ -55,34 +60,26 @@ def assert_same_state(taker, donor):
         assert (actual - wanted).norm() < ROUNDING[type(donor)] * wanted.norm()
 
 
-def test_a_learner_trains_and_a_peer_recovers_its_state(kind, serve):
-    run = serve(num_learners=2, quorum=1, startup_wait_s=0, num_fragments=2, sync_interval=4)
-    donor, taker = build(kind), build(kind)
-    first, second = (
-        Learner(
-            x[0],
-            address=run.address,
-            learner_id=name,
-            inner_state=OptimizerState(*x),
-            recover="peer",
+@pytest.mark.asyncio
+async def test_a_learner_trains_and_a_peer_recovers_its_state(kind):
+    donor, taker, losses = build(kind), build(kind), []
+    settings = make_settings(num_learners=2, startup_wait_s=0.0, num_fragments=2, sync_interval=4)
+    async with serving(settings=settings) as fleet:
+        first, second = (
+            learner_of(fleet, name, x[0], inner_state=OptimizerState(*x), recover="peer")
+            for name, x in {"first": donor, "second": taker}.items()
         )
-        for name, x in {"first": donor, "second": taker}.items()
-    )
-
-    def join():
-        with second:
-            assert_same_state(taker[1], donor[1])
-
-    with first, ThreadPoolExecutor(1) as pool:
-        losses = []
-        while first.global_step < 8:
-            losses.append(step(*donor))
-            first.step(num_tokens=32)
-        assert losses[-1] < losses[0]
-        joined = pool.submit(join)
-        while wait([joined], timeout=0.02).not_done:
-            first.step(num_tokens=32)
-        joined.result()
+        end_step = functools.partial(first.step, num_tokens=32)
+        async with first:
+            await train_until(
+                lambda: first.global_step >= 8, lambda: losses.append(step(*donor)), end_step
+            )
+            joining = asyncio.create_task(second.__aenter__())
+            await train_until(joining.done, end_step)
+            await joining
+            await second.aclose()
+    assert losses[-1] < losses[0]
+    assert_same_state(taker[1], donor[1])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
