@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors, write_file
-from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 
 RUNS_FOLDER: Final = Path("runs")
@@ -140,10 +139,6 @@ class RunFiles:
     def checkpoints(self) -> Path:
         """The newest checkpoint of each learner."""
         return self.root / "checkpoints"
-
-    def resume_part(self, learner_id: str) -> Path:
-        """Returns the path of the checkpoint that a learner loads after a snapshot restore."""
-        return self.root / "resume" / part_name(learner_id)
 
     @property
     def logs(self) -> Path:

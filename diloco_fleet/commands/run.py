@@ -29,7 +29,7 @@ from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import Restart, RestartPolicy
-from diloco_fleet.local.restore import forget_resume, resume_from
+from diloco_fleet.local.restore import resume_from
 from diloco_fleet.local.settings import (
     FleetSettings,
     Resolved,
@@ -236,7 +236,6 @@ def command(
         if resume:
             check_stores(files, resolved)
         plan = make_plan(resolved, files, os.environ, log_format=log_format)
-        forget_resume(files)
         if snapshot is not None:  # First, so that a refused restore leaves the settings alone.
             _restore(files, resolved, snapshot, skip_data)
         write_run(files, resolved)

@@ -21,7 +21,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import ProcessSpec
-from diloco_fleet.local.settings import Resolved
+from diloco_fleet.local.settings import FleetSettings, Resolved
 from diloco_fleet.local.standby import RedisPlan, plan_redis
 from diloco_fleet.local.user_command import (
     TORCHRUN_VARIABLES,
@@ -169,7 +169,8 @@ class _Planner:
             # Address and id repeat the variables, so that `ps` distinguishes the learners.
             arguments = ["train", "--address", address, "--learner-id", name]
             arguments += ["--run-dir", str(self.files.root), "--device", device]
-            arguments += ["--resume-from", str(self.files.resume_part(name))]
+            if fleet.data_cache_mb != FleetSettings().data_cache_mb:
+                arguments += [f"--data-cache-mb={fleet.data_cache_mb}"]
             arguments += [f"--tracker={kind}" for kind in fleet.tracker]
             variables = self.learner_variables(index, address)
             specs.append(self.spec(name, _TRAINER, *arguments, **variables))

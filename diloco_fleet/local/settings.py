@@ -80,6 +80,9 @@ class FleetSettings:
         "packed copies all tokens into one file; indexed trains on token shards where they lie; "
         "auto is indexed from 1 GiB of data or with data_weights",
     )
+    data_cache_mb: int = setting(
+        1024, "memory of each learner for the blocks of an indexed corpus, in MB"
+    )
     text_field: str = setting("text", "field or column of the data's records that holds the text")
     max_bad_fraction: float = setting(
         MAX_BAD_FRACTION, "share of the data's records that may be skipped as unreadable"
@@ -165,6 +168,7 @@ class FleetSettings:
             )
         for name, low, high in (
             ("max_bad_fraction", 0.0, 1.0),
+            ("data_cache_mb", 1, 10_000_000),
             ("pace", 0.0, 3600.0),
             ("max_restarts", 0, 1_000_000),
             ("checkpoint_every_s", 0.0, 1e6),
@@ -236,7 +240,7 @@ _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "
 
 TRAINER_ONLY: Final = (
     *("data", "text_field", "max_bad_fraction", "evaluate_every", "tracker"),
-    *("data_weights", "held_out_data", "token_dtype", "corpus_format"),
+    *("data_weights", "held_out_data", "token_dtype", "corpus_format", "data_cache_mb"),
 )
 """Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
 

@@ -71,6 +71,12 @@ def test_a_stopped_fleet_may_change_and_be_restored(upgrade):
     assert upgrade(claims, "synchronizer.storage=20Gi,run.quorum=2,snapshots.restore=1.200") == ""
 
 
+@pytest.mark.parametrize("name", ["", "other"])
+def test_the_claims_of_a_stopped_fleet_keep_their_class(upgrade, name):
+    claims = of_kind(render(**INSTALLED), "PersistentVolumeClaim")
+    assert 'keep "fixed"' in upgrade(claims, f"storageClass={name}")
+
+
 def test_learners_that_a_failed_upgrade_left_behind_are_reported(upgrade):
     orphans = of_kind(render(**INSTALLED | {"image": "train:0"}), "Job")
     assert "several sets of learners" in upgrade([*render(**INSTALLED), *orphans], "learners=2")

@@ -11,6 +11,7 @@ MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chi
     --redis-loss-every --redis-loss-for --num-fragments --overlap --grace --grace-gamma
     --grace-min --lease-timeout-s --push-timeout-s"""
 CORPUS = "--data --text-field --max-bad-fraction --tokenizer --model --init-from"
+CORPUS += " --data-weights --held-out-data --token-dtype --corpus-format"
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
         --outer-optimizer
@@ -22,7 +23,7 @@ SURFACE = {
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
         --inner-optimizer --gpus-per-learner --shards """
     + CORPUS,
-    "prepare": "--run-dir --key-file --config --data-mode " + CORPUS,
+    "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --json " + SECURITY,

@@ -203,15 +203,15 @@ dictionary of root, name, component, size, value (the name of the value that gav
 {{- define "diloco.keptClaim" }}
 {{- $class := .root.Values.storageClass }}
 {{- with get .live .name }}
-{{- if not (has ($class | default "") (list "" .spec.storageClassName)) }}
+{{- /* Kubernetes fills in its default class, so only the annotation shows that the chart named one. */}}
+{{- if not (has ($class | default "") (list (dig "annotations" "decoupled-diloco/storage-class" "" .metadata) .spec.storageClassName)) }}
 {{- fail (printf "storageClass cannot change, because claim %s already exists; keep %q" $.name (.spec.storageClassName | default "")) }}
 {{- end }}
-{{- $class = .spec.storageClassName }}
 {{- $size := .spec.resources.requests.storage }}
 {{- $growth := sub (include "diloco.bytes" $.size) (include "diloco.bytes" $size) }}
 {{- if lt $growth 0 }}
 {{- fail (printf "%s is %s, but claim %s cannot shrink; set it to %s" $.value $.size $.name $size) }}
-{{- else if and $growth (not (and (eq .status.phase "Bound") (include "diloco.canExpand" $class))) }}
+{{- else if and $growth (not (and (eq .status.phase "Bound") (include "diloco.canExpand" .spec.storageClassName))) }}
 {{- fail (printf "%s is %s, but claim %s can grow only if it is bound and its storage class allows expansion; keep %s" $.value $.size $.name $size) }}
 {{- end }}
 {{- end -}}
@@ -219,7 +219,11 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   {{- include "diloco.metadata" (list .root .name .component) | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
+    {{- with $class }}
+    decoupled-diloco/storage-class: {{ quote . }}
+    {{- end }}
 spec:
   {{- include "diloco.claim" (list $class .size) | nindent 2 }}
 {{- end }}

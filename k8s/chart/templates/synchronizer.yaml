@@ -5,6 +5,16 @@ requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
 limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
 {{- end }}
 
+{{- /* A synchronizer needs no copy of a prepared corpus. An image of release 0.2.0 lacks the flag. */}}
+{{- define "diloco.prepareSettings" }}
+{{- $container := include "diloco.prepare" (list (include "diloco.synchronizerImage" .) (include "diloco.synchronizerResources" .)) | fromYaml }}
+{{- if (.Values.trainer).data }}
+{{- $flag := "$(diloco prepare --help | grep -o -m1 -e --settings-only)" }}
+{{- $_ := set $container "command" (list "sh" "-c" (printf "exec %s %s" (join " " $container.command) $flag)) }}
+{{- end }}
+{{- toYaml $container }}
+{{- end }}
+
 {{- define "diloco.redisVariables" }}
 {{- $external := .Values.redis.external }}
 {{- if $external.url -}}
@@ -170,7 +180,7 @@ spec:
             matchLabels:
               {{- include "diloco.selector" "synchronizer" | nindent 14 }}
       initContainers:
-        {{- include "diloco.container" (list . $own (include "diloco.prepare" (list (include "diloco.synchronizerImage" .) (include "diloco.synchronizerResources" .)))) | nindent 8 }}
+        {{- include "diloco.container" (list . $own (include "diloco.prepareSettings" .)) | nindent 8 }}
         {{- if include "diloco.restore" . }}
         {{- include "diloco.container" (list . $own (include "diloco.restoreContainer" .)) | nindent 8 }}
         {{- end }}

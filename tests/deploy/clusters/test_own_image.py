@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import pytest
 import s3fs
 import safetensors.numpy
 
@@ -13,6 +14,7 @@ from tests.support.clusters.fleet import Fleet
 from tests.support.clusters.host import GATEWAY, require_sandbox
 from tests.support.clusters.prometheus import Prometheus, define_monitors
 from tests.support.deploy.readme_image import SHAPES
+from tests.support.fleet.view import read_lines
 from tests.support.object_storage import KEY, SECRET, s3_server
 
 require_sandbox()
@@ -87,6 +89,16 @@ def test_helm_upgrade_replaces_only_the_learners(start_cluster, report):
     assert running == [images.NEXT_TRAIN] * 2
     assert len({x.term for x in fleet.metrics().rounds}) == 1
     assert fleet.lost_rounds() == set()
+    for pod in fleet.pods("learner").values():
+        [journal] = fleet.cluster.journals.glob(f"*.{pod['metadata']['uid']}")
+        [source] = (x["source"] for x in read_lines(journal) if x["kind"] == "recovered")
+        assert source in {"checkpoint", "peer"}
+
+    jobs = fleet.kubectl.run("get", "jobs", "--output=name")
+    change = f"--set=image={images.TRAIN},synchronizer.storage=20Gi"
+    with pytest.raises(AssertionError, match="storage cannot change"):
+        fleet.helm("upgrade", "run", "k8s/chart", "--reuse-values", change)
+    assert fleet.kubectl.run("get", "jobs", "--output=name") == jobs
 
 
 def test_a_mistyped_command_is_not_retried(start_cluster):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import safetensors.numpy
 
+from learner_client import load_training_state
 from tests.deploy.containers.compose_fleet import (
     ComposeFleet,
     health,
@@ -16,15 +17,26 @@ from tests.deploy.containers.compose_fleet import (
     wait_for,
 )
 from tests.support.deploy.readme_image import COMMAND, SHAPES, build_readme_image
+from tests.support.fleet.view import read_lines
 
 require_containers()
 
-STEPS = 30
-"""About 50 s, because the three fragments are merged once in 24 paced inner steps."""
+STEPS = 45
+"""About 70 s, because the three fragments are merged once in 24 paced inner steps."""
 SCRAPE = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/metrics').read())"
 
 
-def test_the_readme_script_is_healthy_serves_metrics_and_is_exported(tmp_path: Path) -> None:
+def assert_kept_optimizer_state(journal: Path, checkpoint: Path) -> None:
+    """The learner's last optimizer has taken more steps than its last process."""
+    lines = read_lines(journal)
+    _, restart = (index for index, x in enumerate(lines) if x["kind"] == "recovered")
+    assert lines[restart]["source"] in {"checkpoint", "peer"}
+    inner = load_training_state(checkpoint).inner
+    [num_steps] = {int(value) for name, value in inner.items() if name.endswith("step")}
+    assert num_steps > sum(x["kind"] == "step" for x in lines[restart:]) > 0
+
+
+def test_the_readme_script_is_healthy_keeps_its_state_and_is_exported(tmp_path: Path) -> None:
     image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("train", "learner"))
     build_readme_image(image, base)
     fleet = ComposeFleet(
@@ -38,10 +50,20 @@ def test_the_readme_script_is_healthy_serves_metrics_and_is_exported(tmp_path: P
         assert inspect(learner)["Config"]["Image"] == image
         assert "diloco_" in run("docker", "exec", learner, "python", "-c", SCRAPE)
 
+    # All stop together, so that the first to return has no peer.
+    fleet.compose("stop", "learner", "learner-b")
+    assert [inspect(x)["State"]["ExitCode"] for x in learners] == [143] * 3
+    run("docker", "start", *learners)
+
     ending = [*learners, fleet.container("evaluator")]
     wait_for("the run has ended", lambda: all(health(x) == "exited" for x in ending))
     assert {(x["State"]["ExitCode"], x["RestartCount"]) for x in map(inspect, ending)} == {(0, 0)}
     assert fleet.global_step() == STEPS
-    fleet.compose("cp", "evaluator:/var/lib/diloco/run/model", str(tmp_path))
+    for folder in ("model", "metrics", "checkpoints"):
+        fleet.compose("cp", f"evaluator:/var/lib/diloco/run/{folder}", str(tmp_path))
+    checkpoints = list(tmp_path.glob("checkpoints/learner-*.safetensors"))
+    assert len(checkpoints) == len(learners)
+    for checkpoint in checkpoints:
+        assert_kept_optimizer_state(tmp_path / f"metrics/{checkpoint.stem}.jsonl", checkpoint)
     model = safetensors.numpy.load_file(tmp_path / "model/model.safetensors")
     assert {name: tensor.shape for name, tensor in model.items()} == SHAPES
