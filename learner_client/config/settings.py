@@ -125,6 +125,7 @@ class LearnerSettings(ClientSettings):
     )
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ is written")
     device: str = choice("auto", "auto, cpu, cuda or cuda:0")
+    data_cache_mb: int = setting(1024, "memory for the blocks of an indexed corpus, in MB")
     threads: int = setting(0, "torch threads; 0 leaves it to PyTorch and OMP_NUM_THREADS")
     tracker: tuple[str, ...] = choice(
         (), "log every step to tensorboard or wandb (offline), in the run directory"
@@ -140,6 +141,7 @@ class LearnerSettings(ClientSettings):
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)
         ClientSettings.__post_init__(self)  # super() does not work in a dataclass with slots.
+        _check_range("data_cache_mb", self.data_cache_mb, 1, 1e7)
         _check_range("threads", self.threads, 0, 4096)
         _check_range("join_timeout_s", self.join_timeout_s, 0.1, 1e6)
         _check_range("drained_exit_code", self.drained_exit_code, 0, 255)

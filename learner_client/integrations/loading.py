@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Island, Learner, epoch_order
+from learner_client import Island, Learner
+from learner_client.data.order import SampleOrder
 from learner_client.integrations.callback import LearnerCallback
 
 if TYPE_CHECKING:
@@ -97,7 +98,7 @@ class FleetBatchSampler(Sampler[list[int]]):
             yield [index for _, index in batch]
 
     def _sharded(self) -> Iterator[list[int]]:
-        order = functools.lru_cache(maxsize=1)(epoch_order)
+        order = functools.lru_cache(maxsize=1)(SampleOrder)
         while True:
             place = _place_of(self._learner)  # A new leader may assign a different shard.
             _check_enough(self._length, "samples", place)

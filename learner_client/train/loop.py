@@ -173,7 +173,8 @@ class Trainer:
             )
             return lambda: leased.next_batch(self._stop.is_set)
         learner.trace.shard(learner.shard, learner.local_step)
-        return self._setup.batches(learner.shard, learner.local_step).next_batch
+        batches = self._setup.batches(learner.shard, learner.local_step)
+        return lambda: batches.next_batch_unless(self._stop.is_set)
 
     def _inner_step(self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor) -> float:
         """One step of the inner optimizer; returns the loss in nats per token."""
@@ -216,6 +217,7 @@ def train(settings: LearnerSettings, stop: StopRequest) -> int:
             settings.address,
             settings.run_dir,
             timeout_s=settings.join_timeout_s,
+            cache_mb=settings.data_cache_mb,
             security=settings.security(),
         )
         return Trainer(setup, settings, journal, stop).run()
