@@ -200,8 +200,7 @@ class Learner(Batching):
             address = address or self._defaults.required("address")
         self._identity = self._identify(learner_id, run_id, labels)
         security = security or self._defaults.security()
-        self._connections = self._defaults.connections if connections is None else connections
-        check_connections(self._connections)
+        self._set_up_connections(connections)
         metrics_at = metrics_address or self._defaults.metrics_address
         self._monitor = Monitor(journal or self._defaults.journal, metrics_at, on_change, on_move)
         self._set_up_exchange(security)
@@ -684,6 +683,10 @@ class Learner(Batching):
             run_id=self._defaults.run_id if run_id is None else run_id,
             labels={"pid": str(os.getpid()), "host": socket.gethostname(), **(labels or {})},
         )
+
+    def _set_up_connections(self, connections: int | None) -> None:
+        self._connections = self._defaults.connections if connections is None else connections
+        check_connections(self._connections)
 
     def _set_up_exchange(self, security: Security) -> None:
         name = self._identity.learner_id
