@@ -153,7 +153,7 @@ def test_a_learner_that_is_drained_leaves_for_good(fleet: Fleet) -> None:
 
 
 def test_a_learner_that_dies_with_its_leader_comes_back(fleet: Fleet) -> None:
-    """It gets a peer's inner state or logs that it has none. It never waits forever."""
+    """It gets a peer's or a checkpoint's state, or warns that it has none. It never hangs."""
     leader, term = settle(fleet)
     life = len(fleet.lines("learner-0", "start"))
     killed = fleet.kill("learner-0")
@@ -165,12 +165,14 @@ def test_a_learner_that_dies_with_its_leader_comes_back(fleet: Fleet) -> None:
     )
     wait_for_merges(fleet, {"learner-0", "learner-1"}, killed, term + 1)
     log = fleet.files.log_of("learner-0").read_text(errors="replace")
-    _, waits, outcome = log.rpartition("waiting for the inner state of a peer")
-    assert waits
-    assert (
-        outcome.count("has the inner state of learner-1")
-        + outcome.count("starting with only the published parameters")
-    ) == 1
+    recoveries = fleet.lines("learner-0", "recovered")
+    assert recoveries[-1]["time"] > killed
+    outcomes = {
+        "peer": "has the inner state of learner-1",
+        "checkpoint": "resuming from",
+        "fresh": "FRESH_STATE",
+    }
+    assert outcomes[recoveries[-1]["source"]] in log
     assert states(fleet.status())["learner-2"] == "drained", "the next leader knows it"
     assert fleet.process_pid("learner-2") is None, "who has left is not called back"
 
