@@ -38,6 +38,7 @@ from learner_client.checkpoint.training_state import (
 from learner_client.data.position import DataPosition
 from learner_client.model.inner_state import PREFIX, InnerState, OptimizerState
 from learner_client.model.optimizers import layers_of, wrapped_by
+from learner_client.model.parameters import plain_name
 from learner_client.model.subclasses import is_encoded, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
@@ -112,12 +113,15 @@ class ProcessState:
         )
 
     def has_trained(self, *, as_long_as: TrainingState | None = None) -> bool:
-        """Whether the optimizer holds trained state, of no fewer steps than a saved one."""
+        """Whether the optimizer holds trained state, of no fewer steps than a saved one.
+
+        State without a step count loses to a saved one, because it may come from a warm-up step.
+        """
         slots = [x for each in self._optimizers for x in each.state.values() if x]
         ours = [float(x[_STEP]) for x in slots if isinstance(x, Mapping) and _STEP in x]
         saved = {} if as_long_as is None else as_long_as.inner
         theirs = [float(x.max()) for key, x in saved.items() if key.endswith(f".{_STEP}")]
-        return max(ours) >= max([1.0, *theirs]) if ours else bool(slots)
+        return max(ours) >= max([1.0, *theirs]) if ours else bool(slots) and not saved
 
     def capture(self, merged: Collection[str], target: Location, keep: str) -> TrainingState:
         """Copies all but the learner's own state. Call it on the training thread, between steps.
@@ -174,7 +178,7 @@ class ProcessState:
         }
         self._copies.refresh()
         found: Tensors = {}
-        for name, tensor in tensors_of(self._model).items():
+        for name, tensor in _live_tensors(self._model).items():
             if not isinstance(tensor, nn.Parameter):
                 if _is_dense(tensor):
                     found[name] = tensor
@@ -242,6 +246,14 @@ class ProcessState:
                 write_values(tensor, values)
         self._finish = loaded.finish if is_own else None
         self.objects.restore_optimizer(loaded.extra)
+
+
+def _live_tensors(model: nn.Module) -> Tensors:
+    """Like ``tensors_of``, but also for a model whose ``state_dict`` omits or copies weights."""
+    found = tensors_of(model)
+    listed = {id(x) for x in found.values()}
+    others = {plain_name(name): x for name, x in model.named_parameters() if id(x) not in listed}
+    return found | others
 
 
 def _is_dense(buffer: torch.Tensor) -> bool:
