@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Sequence
 
 import torch
 
 from decoupled_diloco.layout import Layout, Piece, TensorSpec
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from learner_client.model.buffer_payloads import decode_buffers
-
-ReadRange = Callable[[int, int, int], torch.Tensor]
-"""(fragment, offset, n) -> that range of the fragment's published copy, fp32 [n]."""
+from learner_client.model.vector_file import Vector, values_of
 
 
 class PublishedModel:
@@ -22,7 +20,7 @@ class PublishedModel:
         run_id: the run.
         global_step: last committed global step of the cut.
         layout: the run's layout.
-        read: reads from the published copies.
+        vectors: the published copy of each fragment.
         buffers: the run's persistent buffers; None where it holds none.
         unshared: names of the frozen parameters whose values the run does not hold.
 
@@ -37,7 +35,7 @@ class PublishedModel:
         run_id: str,
         global_step: int,
         layout: Layout,
-        read: ReadRange,
+        vectors: Sequence[Vector],
         buffers: BufferSet | None,
         unshared: tuple[str, ...],
     ) -> None:
@@ -48,7 +46,7 @@ class PublishedModel:
         self.buffers, self.omitted_buffers = (
             ({}, ()) if buffers is None else decode_buffers(buffers)
         )
-        self._read = read
+        self._vectors = vectors
         self._pieces: defaultdict[str, list[tuple[int, int, Piece]]] = defaultdict(list)
         for fragment in layout.fragments:
             for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
@@ -61,5 +59,9 @@ class PublishedModel:
             part = tensor
             if piece.shape:
                 part = tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
-            part.copy_(self._read(fragment, offset, piece.num_elements).view(piece.shape))
+            values = self._read(fragment, offset, piece.num_elements)
+            part.copy_(values.view(piece.shape))
         return tensor
+
+    def _read(self, fragment: int, offset: int, num_elements: int) -> torch.Tensor:
+        return values_of(self._vectors[fragment], offset, num_elements)

@@ -88,7 +88,7 @@ async def _attempt(search: LeaderSearch) -> PublishedModel:
         run_id=settings.run_id,
         global_step=cut.global_step,
         layout=layout,
-        read=lambda fragment, offset, length: cut.vectors[fragment].narrow(0, offset, length),
+        vectors=cut.vectors,
         buffers=buffers,
         unshared=tuple(run.unshared_parameters),
     )

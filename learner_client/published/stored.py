@@ -8,35 +8,29 @@ from __future__ import annotations
 
 import logging
 import resource
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from io import BufferedReader
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-import numpy as np
-import torch
-
-from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Layout, Strategy, build_layout
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.files import storage_errors
-from decoupled_diloco.storage.fragment_log import FragmentLog, UnusableFileError
 from decoupled_diloco.storage.range_files import StoredShards
+from decoupled_diloco.storage.records import RecordFile, StoredRound
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.values.versions import Version
+from learner_client.model.vector_file import VectorFile
 from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)
 
 _STORES_OF_A_RUN: Final = ("store", "store-1")
-_DAMAGE: Final = frozenset({Reason.STORE_CORRUPT, Reason.STORE_LOST})
 _MAX_ATTEMPTS: Final = 100
 
 
@@ -49,9 +43,15 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
         DilocoError: STORE_CORRUPT, STORE_LOST, STORE_TOO_NEW, STORAGE_FAILED.
     """
     with ExitStack() as files:
-        with storage_errors(path, "reading"):
-            is_snapshot = (path / MANIFEST).exists() or bool(_records_in(path))
-            model = _open_snapshot(path, files) if is_snapshot else _open_run(path, files)
+        try:
+            with storage_errors(path, "reading"):
+                is_snapshot = (path / MANIFEST).exists() or bool(records.records_in(path))
+                model = _open_snapshot(path, files) if is_snapshot else _open_run(path, files)
+        except DilocoError as error:
+            if error.reason not in records.DAMAGE:
+                raise
+            message = f"{error.message}; an intact snapshot can be read instead"
+            raise DilocoError(error.reason, message, **error.details) from error
         yield model
 
 
@@ -59,21 +59,20 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 
 
 def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
-    records = _records_in(path)
-    if not records or not (path / MANIFEST).exists():
+    found = records.records_in(path)
+    if not found or not (path / MANIFEST).exists():
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
             f"{path} is not a complete snapshot; `diloco snapshot list` shows those of a run",
             path=path,
         )
-    record = records[-1][1]
-    envelope = _read_sealed(record)
     # Snapshots of earlier releases lack the run's description. Their store has it.
     above = path.resolve().parent.parent
     for directory in (path, above, *(above / name for name in _STORES_OF_A_RUN)):
         if (directory / names.RUN_FILE).is_file():
-            run = _read_sealed(directory / names.RUN_FILE)
-            return _open_cut(run, envelope, record, files, is_snapshot=True)
+            run = records.read_file(directory / names.RUN_FILE, _Run.decode)
+            cut = records.read_file(found[-1][1], run.decode_round)
+            return _open_cut(run, path, files, cut, is_snapshot=True)
     raise UsageError(
         Reason.RUN_NOT_FOUND,
         f"snapshot {path} does not name the model's tensors; copy {names.RUN_FILE} from the run's "
@@ -97,7 +96,7 @@ def _open_run(path: Path, files: ExitStack) -> PublishedModel:
     try:
         return _open_store(newest, files)
     except DilocoError as error:
-        if error.reason not in _DAMAGE or not others or not _records_of(others[0]):
+        if error.reason not in records.DAMAGE or not others or not _records_of(others[0]):
             raise
         _LOG.warning("%s; reading %s instead", error.message, others[0])
     return _open_store(others[0], files)
@@ -116,172 +115,134 @@ def _position(store: Path) -> tuple[int, int, int]:
 def _open_store(store: Path, files: ExitStack) -> PublishedModel:
     """Opens a store's newest round, and retries if it was removed after being listed."""
     for _ in range(_MAX_ATTEMPTS - 1):
-        records = _records_of(store)
+        listed = _records_of(store)
         try:
-            return _open_newest(store, records, files)
+            return _open_newest(store, listed, files)
         except DilocoError as error:
             is_missing = error.reason in (Reason.STORE_LOST, Reason.RUN_NOT_FOUND)
-            if not is_missing or _records_of(store) == records:
+            if not is_missing or _records_of(store) == listed:
                 raise
     return _open_newest(store, _records_of(store), files)
 
 
-def _open_newest(
-    store: Path, records: list[tuple[int, int, Path]], files: ExitStack
-) -> PublishedModel:
-    """Skips a damaged round only if a power cut could have torn it, as a restart does."""
-    if not records:
+def _open_newest(store: Path, listed: list[RecordFile], files: ExitStack) -> PublishedModel:
+    if not listed:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"{store} holds no model yet; wait until the first learner has joined",
             path=store,
         )
-    run = _read_sealed(store / names.RUN_FILE)
-    (term, _, record), older = records[-1], records[:-1]
-    envelope = None
-    try:
-        envelope = _read_sealed(record)
-        return _open_cut(run, envelope, record, files, is_snapshot=False)
-    except DilocoError as error:
-        if error.reason not in _DAMAGE or not older or older[-1][0] != term or not record.exists():
-            raise
-        if envelope["forced"] if envelope else _read_sealed(older[-1][2])["durability"] == "disk":
-            raise
-        _LOG.warning("%s; reading the round before it", error.message)
-    return _open_newest(store, older, files)
+    run = records.read_file(store / names.RUN_FILE, _Run.decode)
+    load = partial(_open_cut, run, store, files, is_snapshot=False)
+    return records.newest_complete(listed, run.decode_round, load)[1]
 
 
-def _records_of(store: Path) -> list[tuple[int, int, Path]]:
-    """Term, global step and file of every round record of a store, oldest first."""
-    return sorted(
-        (int(match[1]), global_step, path)
-        for directory in _listing(store / names.group_name(0))
-        if (match := names.TERM_NAME.fullmatch(directory.name))
-        for global_step, path in _records_in(directory)
-    )
-
-
-def _records_in(directory: Path) -> list[tuple[int, Path]]:
-    matches = ((names.RECORD_NAME.fullmatch(path.name), path) for path in _listing(directory))
-    return sorted((int(match[1]), path) for match, path in matches if match)
-
-
-def _listing(directory: Path) -> list[Path]:
-    try:
-        return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
-        return []
+def _records_of(store: Path) -> list[RecordFile]:
+    return records.list_records(store / names.group_name(0))
 
 
 # -- reading it -----------------------------------------------------------------------------------
 
 
-class _Copies:
-    """The published copies of a cut, one after another in a temporary file.
+class _Round(NamedTuple):
+    term: int
+    global_step: int
+    versions: tuple[Version, ...]
 
-    They are rebuilt from checkpoints and logs one at a time, so the model need not fit into memory.
-    """
 
-    def __init__(self, files: ExitStack) -> None:
-        self._file = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        self._starts = [0]
+class _Run(NamedTuple):
+    """The part of a run's description that an export needs."""
 
-    def append(self, published: Floats) -> None:
-        with storage_errors(Path(tempfile.gettempdir()), "writing"):
-            self._file.write(bytes_of(published))
-            self._file.flush()
-        self._starts.append(self._starts[-1] + published.nbytes)
+    run_id: str
+    layout: Layout
+    unshared: tuple[str, ...]
 
-    def read(self, fragment: int, offset: int, num_elements: int) -> torch.Tensor:
-        vector = memory.empty(num_elements, np.float32)
-        self._file.seek(self._starts[fragment] + vector.itemsize * offset)
-        self._file.readinto(bytes_of(vector))
-        return torch.from_numpy(vector)
+    @classmethod
+    def decode(cls, data: bytes) -> _Run:
+        run = names.unseal(data)
+        with _parsing():
+            layout = _layout_of(run["description"]["layout"])
+            return cls(run["run_id"], layout, names.unshared_parameters(run["description"]))
+
+    def decode_round(self, data: bytes) -> StoredRound[_Round]:
+        with _parsing():
+            return StoredRound.decode(data, self._parse_record)
+
+    def _parse_record(self, record: dict[str, Any]) -> _Round:
+        layout = self.layout
+        if (record["run_id"], record["layout_fingerprint"]) != (self.run_id, layout.fingerprint):
+            raise records.corrupt(f"it is not of the run that {names.RUN_FILE} describes")
+        versions = tuple(
+            Version(version["term"], version["global_step"], bytes.fromhex(version["digest"]))
+            for _, version in zip(layout.fragments, record["versions"], strict=True)
+        )
+        return _Round(record["term"], record["global_step"], versions)
+
+
+@contextmanager
+def _parsing() -> Iterator[None]:
+    try:
+        yield
+    except (KeyError, TypeError, ValueError) as error:
+        raise records.corrupt(f"this version cannot read it ({error!r})") from error
 
 
 def _open_cut(
-    run: dict[str, Any],
-    envelope: dict[str, Any],
-    record_path: Path,
-    files: ExitStack,
-    *,
-    is_snapshot: bool,
+    run: _Run, root: Path, files: ExitStack, cut: StoredRound[_Round], *, is_snapshot: bool
 ) -> PublishedModel:
-    home = record_path.parent if is_snapshot else record_path.parent.parent
-    try:
-        record, layout = envelope["record"], _layout_of(run["description"]["layout"])
-        if (record["run_id"], record["layout_fingerprint"]) != (run["run_id"], layout.fingerprint):
-            raise _damaged(record_path, f"it is not of the run that {names.RUN_FILE} describes")
-        versions = [
-            Version(version["term"], version["global_step"], bytes.fromhex(version["digest"]))
-            for _, version in zip(layout.fragments, record["versions"], strict=True)
-        ]
-        num_shards, items = int(envelope.get("num_shards", 1)), envelope.get("files", ())
-        logs = [FragmentLog.from_json(*item) for item in enumerate(items)]
-        if num_shards == 1 and len(logs) != len(versions):
-            raise ValueError("its files are not those of its versions")
-        unshared = names.unshared_parameters(run["description"])
-    except (KeyError, TypeError, ValueError) as error:
-        raise _damaged(record_path, f"this version cannot read it ({error!r})") from error
+    """Rebuilds the fragments one at a time, and keeps their published copies in ``TMPDIR``."""
+    home = root if is_snapshot else root / names.group_name(0)
     with ExitStack() as opened:
-        if num_shards > 1:
-            readers = _open_shards(home.parent, layout, num_shards, versions, opened)
+        if cut.num_shards > 1:
+            readers = _open_shards(root, run.layout, cut, opened, is_snapshot=is_snapshot)
         else:
-            readers = _open_logs(home, logs, versions, opened, is_snapshot=is_snapshot)
-        buffers, copies = _read_buffers(home / names.BUFFERS_FILE), _Copies(files)
-        for read in readers:
-            copies.append(read().published)
+            readers = _open_logs(home, cut, opened, is_snapshot=is_snapshot)
+        buffers = _read_buffers(home / names.BUFFERS_FILE)
+        copies = VectorFile()
+        files.callback(copies.close)
+        vectors = [copies.add(read().published) for read in readers]
     return PublishedModel(
-        run_id=run["run_id"],
-        global_step=record["global_step"],
-        layout=layout,
-        read=copies.read,
+        run_id=run.run_id,
+        global_step=cut.record.global_step,
+        layout=run.layout,
+        vectors=vectors,
         buffers=buffers,
-        unshared=unshared,
+        unshared=run.unshared,
     )
 
 
 def _open_logs(
-    home: Path,
-    logs: Sequence[FragmentLog],
-    versions: Sequence[Version],
-    opened: ExitStack,
-    *,
-    is_snapshot: bool,
+    home: Path, cut: StoredRound[_Round], opened: ExitStack, *, is_snapshot: bool
 ) -> list[Callable[[], FragmentState]]:
     """Opens the files of a cut, and returns for each fragment a function that rebuilds it."""
     paths = {
         file: (home if is_snapshot else home / names.term_name(file.term)) / file.name
-        for log in logs
+        for log in cut.logs
         for file in log.files
     }
     _allow_open_files(len(paths))
-    handles = {file: opened.enter_context(_open(path)) for file, path in paths.items()}
-
-    def replay(log: FragmentLog, version: Version) -> FragmentState:
-        try:
-            return log.replay(handles.__getitem__, version)
-        except UnusableFileError as error:
-            raise _unusable(error.reason, paths[error.file], error.problem) from error
-
-    return [partial(replay, *pair) for pair in zip(logs, versions, strict=True)]
+    handles = {path: opened.enter_context(records.open_file(path)) for path in paths.values()}
+    return [
+        partial(cut.replay, fragment, paths.__getitem__, handles.__getitem__)
+        for fragment in range(len(cut.logs))
+    ]
 
 
 def _open_shards(
-    store: Path, layout: Layout, num_shards: int, versions: Sequence[Version], opened: ExitStack
+    root: Path, layout: Layout, cut: StoredRound[_Round], opened: ExitStack, *, is_snapshot: bool
 ) -> list[Callable[[], FragmentState]]:
-    """Like `_open_logs`, for a cut that lies in the stores of shards."""
-    stored = StoredShards(store, layout, num_shards)
-    if stored.missing:
+    """Like `_open_logs`, for a cut whose files were written by shards."""
+    stored = StoredShards(root, layout, cut.num_shards)
+    if stored.missing and not is_snapshot:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"the model lies in {num_shards} shards, and {store / names.SHARDS_FOLDER} lacks the "
-            f"store of shard {stored.missing[0]}; link their stores into that folder, or give a "
-            "snapshot or the host:port of the running synchronizer",
-            path=store,
+            f"the model lies in {cut.num_shards} shards, and {root / names.SHARDS_FOLDER} lacks "
+            f"the store of shard {stored.missing[0]}; link their stores into that folder, or give "
+            "a snapshot or the host:port of the running synchronizer",
+            path=root,
         )
     _allow_open_files(len(stored))
-    return [stored.open(fragment, version, opened) for fragment, version in enumerate(versions)]
+    return [stored.open(*item, opened) for item in enumerate(cut.record.versions)]
 
 
 def _allow_open_files(count: int) -> None:
@@ -306,30 +267,3 @@ def _read_buffers(path: Path) -> BufferSet | None:
         return BufferSet.from_file(path.read_bytes(), path)
     except FileNotFoundError:
         return None
-
-
-def _read_sealed(path: Path) -> dict[str, Any]:
-    with _open(path) as file:
-        data = file.read()
-    try:
-        return names.unseal(data, names.RECORD_FORMATS)
-    except DilocoError as error:
-        if error.reason is Reason.STORE_TOO_NEW:
-            raise DilocoError(error.reason, f"{path}: {error.message}", path=path) from error
-        raise _damaged(path, error.message) from error
-
-
-def _open(path: Path) -> BufferedReader:
-    try:
-        return path.open("rb")
-    except FileNotFoundError as error:
-        raise _unusable(Reason.STORE_LOST, path, "is missing") from error
-
-
-def _damaged(path: Path, how: str) -> DilocoError:
-    return _unusable(Reason.STORE_CORRUPT, path, f"is damaged: {how}")
-
-
-def _unusable(reason: Reason, path: Path, problem: str) -> DilocoError:
-    remedy = "restore it from a backup, or read a snapshot"
-    return DilocoError(reason, f"{path} {problem}; {remedy}", path=path)

@@ -10,6 +10,7 @@ from typing import Final
 
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.records import RecordFile, list_records
 from synchronizer_server.store.files import TEMPORARY_SUFFIX, storage_errors
 
 SNAPSHOTS: Final = "snapshots"
@@ -30,7 +31,7 @@ class StorePaths:
         run: file of the run's description.
         buffers: file of the model's persistent buffers.
         lock: the writer's lock file.
-        unfinished: an empty directory that is there while a first install is under way.
+        unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
     """
 
@@ -63,18 +64,14 @@ class StorePaths:
             if (match := names.TERM_NAME.fullmatch(path.name)) is not None and path.is_dir()
         )
 
-    def records(self) -> list[tuple[int, int, Path]]:
-        """Term, t and path of every record file, oldest first."""
-        return sorted(
-            (term, int(match[1]), path)
-            for term, directory in self.terms()
-            for path in listing(directory)
-            if (match := names.RECORD_NAME.fullmatch(path.name)) is not None
-        )
+    def records(self) -> list[RecordFile]:
+        """Every record file, oldest first."""
+        with storage_errors(self.directory):
+            return list_records(self.directory)
 
     def newest(self) -> tuple[int, int]:
-        """Term and t of the newest record file; (0, 0) if there is none, or no store."""
-        records = self.records() if self.directory.is_dir() else []
+        """Term and global step of the newest record file; (0, 0) if there is none, or no store."""
+        records = self.records()
         return records[-1][:2] if records else (0, 0)
 
     def fragments(self) -> list[tuple[int, Path]]:

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save, save_file
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, records
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.commands.export import command
 from learner_client import Learner, load_published
@@ -158,14 +158,14 @@ def test_rounds_removed_after_opening_do_not_matter(run, tmp_path):
 
 @pytest.mark.parametrize("suffix", ["0005.json", ".safetensors", "0005.bin"])
 def test_rounds_removed_before_opening_give_the_newer_cut(run, tmp_path, monkeypatch, suffix):
-    plain_open = stored._open
+    plain_open = records.open_file
 
     def late_open(path):
         if path.name.endswith(suffix) and run.record.global_step == 5:
             run.advance(200)  # replaces every checkpoint
         return plain_open(path)
 
-    monkeypatch.setattr(stored, "_open", late_open)
+    monkeypatch.setattr(records, "open_file", late_open)
     model = tied_model(1)
     assert load_published(model, tmp_path / "run") == 205
     assert bits(model.state_dict()) == bits(run.model.state_dict())

@@ -165,10 +165,10 @@ def files_leading_to(
 
 
 class StoredShards:
-    """Reads whole fragments from the shards' stores, where these lie in ``STORE/shards/``.
+    """Reads whole fragments from a snapshot, or from the shards' stores in ``STORE/shards/``.
 
     Args:
-        store: the directory of the synchronizer's store.
+        store: the directory of the snapshot or of the synchronizer's store.
         layout: the run's layout.
         num_shards: the number of shards that its newest record names.
 
@@ -178,7 +178,7 @@ class StoredShards:
 
     def __init__(self, store: Path, layout: Layout, num_shards: int) -> None:
         self._layout, self._num_shards = layout, num_shards
-        paths = sorted((store / SHARDS_FOLDER).glob("*/shard-*"))
+        paths = sorted([*store.glob("shard-*"), *(store / SHARDS_FOLDER).glob("*/shard-*")])
         self._paths = {file: path for path in paths if (file := RangeFile.parse(path.name))}
         found = {file.share for file in self._paths}
         shares = (Share(shard, num_shards) for shard in range(num_shards))
@@ -199,7 +199,9 @@ class StoredShards:
         for part in ranges_of(self._layout, fragment, self._num_shards):
             share = Share(part.shard, self._num_shards)
             target = RangeFile(share, fragment, Position.of(version), is_entry=False)
-            files = files_leading_to(target, self._paths, self._base_of)
+            files = [target]  # Reported as missing if the version has no log entry either.
+            if target._replace(is_entry=True) in self._paths:
+                files = files_leading_to(target, self._paths, self._base_of)
             opened.append((part, [(x, stack.enter_context(self._open(x))) for x in files]))
 
         def read() -> FragmentState:

@@ -13,6 +13,7 @@ from typing import Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects, store_format
+from decoupled_diloco.storage.range_files import RangeFile
 from decoupled_diloco.values.urls import Url
 
 MANIFEST: Final = "manifest.json"
@@ -68,8 +69,10 @@ def names_among(texts: Iterable[str]) -> list[SnapshotName]:
     return sorted(names)
 
 
-def download_cut(snapshot: Url, directory: Path) -> None:
+def download_cut(snapshot: Url, directory: Path, *, with_ranges: bool = True) -> None:
     """Copies the synchronizer's files of a snapshot, without the learner checkpoints.
+
+    Without ``with_ranges``, it also skips the files that shards wrote.
 
     Raises:
         DilocoError: an error of `objects`.
@@ -78,7 +81,8 @@ def download_cut(snapshot: Url, directory: Path) -> None:
     fixed = (MANIFEST, store_format.RUN_FILE, store_format.BUFFERS_FILE)
     patterns = (store_format.RECORD_NAME, store_format.FRAGMENT_NAME, store_format.ENTRY_NAME)
     for name in sorted(objects.sizes(snapshot), key=lambda name: name == MANIFEST):
-        if name in fixed or any(pattern.fullmatch(name) for pattern in patterns):
+        is_range = with_ranges and RangeFile.parse(name) is not None
+        if is_range or name in fixed or any(pattern.fullmatch(name) for pattern in patterns):
             objects.download(snapshot / name, directory / name)
 
 
