@@ -8,8 +8,7 @@ import logging
 import random
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
-
-import torch
+from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
@@ -18,8 +17,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff, is_fatal
+from learner_client.model.vector_file import Vector, file_for_model, values_of
 from learner_client.sync import striped_watch
-from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_update
+from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager, apply_update
 from learner_client.transport.leaders import LeaderSearch
 
 _LOG = logging.getLogger(__name__)
@@ -32,12 +32,12 @@ class Published:
     Attributes:
         global_step: last committed global step when it was complete.
         versions: version of every fragment, by index.
-        vectors: published copies, fp32 on the CPU, by fragment; never changed in place.
+        vectors: published copies, by fragment; read them with `values_of`.
     """
 
     global_step: int
     versions: tuple[Version, ...]
-    vectors: tuple[torch.Tensor, ...]
+    vectors: tuple[Vector, ...]
 
 
 class Observer:
@@ -48,17 +48,25 @@ class Observer:
         layout: the layout of the run.
         settings: settings of the run, as served.
         name: identifies the observer in logs and to the synchronizer.
+        scratch: a folder that holds the copies of a large model in place of memory.
     """
 
     def __init__(
-        self, search: LeaderSearch, layout: Layout, settings: RunSettings, *, name: str = "observer"
+        self,
+        search: LeaderSearch,
+        layout: Layout,
+        settings: RunSettings,
+        *,
+        name: str = "observer",
+        scratch: Path | None = None,
     ) -> None:
         self._search = search
         self._layout = layout
         self._settings = settings
         self._name = name
         self._num_chunks = 0
-        self._held: dict[int, tuple[Version, torch.Tensor]] = {}
+        self._held: dict[int, tuple[Version, Vector]] = {}
+        self._file = file_for_model(layout.num_parameters, scratch)
         self._backoff = Backoff()
         self._away = False
 
@@ -140,11 +148,16 @@ class Observer:
                     self._num_chunks += 1
                     staged = stager.chunk(response.chunk)
                     if staged is not None:
-                        held = self._held.get(staged.fragment)
-                        vector = await asyncio.to_thread(apply_update, staged, held)
+                        vector = await asyncio.to_thread(self._apply, staged)
                         self._held[staged.fragment] = (staged.result, vector)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
                     yield self._published(response.caught_up.clock.own_step)
+
+    def _apply(self, update: StagedUpdate) -> Vector:
+        """Returns the fragment's new copy. It runs in a thread."""
+        held = None if update.base is None else self._held.get(update.fragment)
+        vector = apply_update(update, None if held is None else (held[0], values_of(held[1])))
+        return vector if self._file is None else self._file.add(vector.numpy())
 
     async def _next(
         self, responses: AsyncGenerator[synchronizer_pb2.WatchResponse, None]
