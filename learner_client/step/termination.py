@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 
 from decoupled_diloco.errors import EXIT_DRAINED
+from learner_client.step.loader_workers import shield_if_worker
 
 _LOG = logging.getLogger(__name__)
 
@@ -182,7 +183,8 @@ def _forget_in_child() -> None:
     """Stops a forked worker from leaving the run on its parent's behalf."""
     _handlers.clear()
     _restore_default()
-    _unblock_signal()
+    if not shield_if_worker():
+        _unblock_signal()
 
 
 def _is_main_thread() -> bool:
