@@ -59,7 +59,8 @@ checkpoints:
   # A URL such as s3://bucket/checkpoints, or a path in learner.volumeMounts. Without it, each learner
   # gets a claim of size `storage`, and islands of several pods write no checkpoints.
   location: ""
-  # Two checkpoints must fit, each of 12 bytes per parameter with AdamW.
+  # Two checkpoints must fit, each of 16 bytes per parameter with AdamW. If checkpoints or snapshots
+  # are at a URL, the pod's /tmp gets this much room for the download.
   storage: 10Gi
   everySeconds: 300
 

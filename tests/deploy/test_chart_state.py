@@ -55,6 +55,14 @@ def test_islands_of_several_pods_need_a_shared_location():
     assert len(of_kind(resources, "PersistentVolumeClaim")) == 1, "only the evaluator's"
 
 
+@pytest.mark.parametrize("kind", ["checkpoints", "snapshots"])
+def test_the_download_of_a_checkpoint_does_not_get_the_pod_evicted(kind):
+    resources = render(**COMMAND, **EGRESS, **{kind: {"location": "s3://bucket/run"}})
+    volumes = learner_jobs(resources)[0]["spec"]["template"]["spec"]["volumes"]
+    assert {"name": "tmp", "emptyDir": {"sizeLimit": "10496Mi"}} in volumes
+    assert containers(resources, "learner")[0]["resources"]["limits"]["ephemeral-storage"] == "13Gi"
+
+
 def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learner():
     location = {"location": "s3://bucket/run"}
     resources = render(**EGRESS, snapshots=location | {"restore": "1.200", "skipData": 10**7})

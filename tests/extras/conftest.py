@@ -7,9 +7,6 @@ import os
 
 import pytest
 
-# transformers would import torchao during some test, whose log would get its warnings.
-import torchao.prototype.mx_formats  # noqa: F401
-
 from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
 from learner_client import wait_for_settings
@@ -18,6 +15,11 @@ from tests.extras.running import Run
 # Read when the libraries are imported; nothing here may call out.
 os.environ |= {"HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
 os.environ.pop("WANDB_MODE", None)
+
+# transformers would import torchao during some test, whose log would get its warnings. The tests of
+# object storage also run without either.
+with contextlib.suppress(ModuleNotFoundError):
+    import torchao.prototype.mx_formats  # noqa: F401
 
 
 @pytest.fixture

@@ -21,6 +21,13 @@ installed chart, which may lack these values, so each one has a fallback here.
 {{- end }}
 {{- end }}
 
+{{/* GiB for a checkpoint that is downloaded into /tmp. A pod that exceeds its limits is evicted. */}}
+{{- define "diloco.downloadGi" }}
+{{- if contains "://" (print (include "diloco.checkpoints" .) (include "diloco.snapshots" .)) }}
+{{- divf (include "diloco.bytes" (include "diloco.checkpointStorage" .)) 0x40000000 | ceil | int }}
+{{- else }}0{{ end }}
+{{- end }}
+
 {{- define "diloco.stateVariables" -}}
 - {name: DILOCO_CHECKPOINTS, value: {{ include "diloco.checkpoints" . | quote }}}
 - {name: DILOCO_CHECKPOINT_EVERY_S, value: "{{ (.Values.checkpoints).everySeconds | default 300 | int }}"}

@@ -1,13 +1,13 @@
 {{- define "diloco.cpuLearnerResources" -}}
 requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
-limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: {{ add 1 .Values.learner.scratchGi }}Gi}
+limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: {{ add 1 .Values.learner.scratchGi (include "diloco.downloadGi" .) }}Gi}
 {{- end }}
 
 {{- define "diloco.learnerResources" }}
 {{- $own := .Values.learner }}
 {{- if $own.gpus -}}
 requests: {cpu: "{{ mul 4 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: 1Gi}
-limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: {{ add 2 $own.scratchGi }}Gi}
+limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: {{ add 2 $own.scratchGi (include "diloco.downloadGi" .) }}Gi}
 {{- else -}}
 {{ include "diloco.cpuLearnerResources" . }}
 {{- end }}
@@ -197,7 +197,7 @@ template:
       - name: run
         emptyDir: {sizeLimit: {{ int $own.scratchGi }}Gi}
       - name: tmp
-        emptyDir: {sizeLimit: 256Mi}
+        emptyDir: {sizeLimit: {{ include "diloco.downloadGi" $root | mul 1024 | add 256 }}Mi}
       {{- if $v.command }}
       - name: shm
         emptyDir: {medium: Memory, sizeLimit: {{ $own.sharedMemory | quote }}}
