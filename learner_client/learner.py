@@ -459,10 +459,10 @@ class Learner(Batching):
     def assume_restored(self) -> None:
         """Declares that the script restores the optimizer by itself. Call it before entering.
 
-        The learner then reads no checkpoint, asks no peer and does not warn of fresh state.
-        ``load_state_dict`` implies it.
+        The learner then reads no checkpoint, asks no peer, skips no batches and does not warn of
+        fresh state. ``load_state_dict`` implies it.
         """
-        self._inner.is_restored = True
+        self._inner.is_restored = self._restores_itself = True
 
     def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
         """Overwrites the model with the published parameters, which all learners share.
@@ -759,6 +759,7 @@ class Learner(Batching):
                 checkpoint_every_s=defaults.checkpoint_every_s,
                 resume_from=defaults.resume_from,
                 has_snapshots=snapshots is not None and training_state is None,
+                join_timeout_s=self._join_timeout_s,
             ),
             saved_state=self._boundary.saved_state,
         )

@@ -12,7 +12,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
 from diloco_fleet.replay.traces import ProcessId
-from learner_client.checkpoint.training_state import Tensors
+from learner_client.checkpoint.outline import Tensors
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import Parameters
 from learner_client.sync.push_messages import outer_gradient

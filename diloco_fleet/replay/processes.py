@@ -26,7 +26,7 @@ from diloco_fleet.replay.host import LocalHost, use_threads
 from diloco_fleet.replay.script import Copy, Kind, Train
 from diloco_fleet.replay.traces import ProcessId
 from diloco_fleet.replay.trainer import ShippedTrainer
-from learner_client.checkpoint.training_state import Tensors
+from learner_client.checkpoint.outline import Tensors
 from learner_client.model.inner_state import decode_state, encode_state
 from learner_client.train.setup import setup_of
 

@@ -40,7 +40,7 @@ from diloco_fleet.replay.script import (
     script_of,
 )
 from diloco_fleet.replay.traces import ProcessId
-from learner_client.checkpoint.training_state import Tensors
+from learner_client.checkpoint.outline import Tensors
 from learner_client.model.tensors import floats_of
 from learner_client.sync.feedback import Feedback
 from synchronizer_server.fragments.merger import Merger, Staged, difference

@@ -87,7 +87,7 @@ class Restorer:
         self._given = None if resume_from is None else resume.checkpoint_at(resume_from, learner_id)
         self._run = RunFacts()
         self._origin = Origin()
-        self._is_folder_taken = False
+        self._is_folder_taken = self._may_retry = self._has_marked_part = False
         self.failures: list[DilocoError] = []
 
     def own_path(self, run_uid: str) -> Location | None:
@@ -96,8 +96,13 @@ class Restorer:
             return None
         return self._in_subfolder(run_uid if self._is_folder_taken else "")
 
-    def locate(self, run: RunFacts) -> None:
-        """Finds out whether another run uses the folder. Call it before the other methods."""
+    def locate(self, run: RunFacts, *, may_retry: bool) -> None:
+        """Finds out whether another run uses the folder. Call it before the other methods.
+
+        With ``may_retry``, this and `restore` raise ``UNAVAILABLE`` if the storage cannot be
+        reached, and both can be called again.
+        """
+        self._may_retry, self.failures = may_retry, []
         self._run, self._origin = run, run.origin or Origin()
         if self._checkpoints is None or run.origin is None:
             return
@@ -132,7 +137,9 @@ class Restorer:
                 part = snapshots.part(
                     SnapshotName.parse(origin.restored_snapshot), self._learner_id
                 )
-                if resume.is_unused(part, term) and resume.mark_used(part, term):
+                if resume.is_unused(part, term):
+                    self._has_marked_part = resume.mark_used(part, term)
+                if self._has_marked_part:
                     restored, part = restored or self._try(part, is_exact=True), None
         own = self.own_path(origin.run_uid)
         if self._is_folder_taken and not origin.run_uid:
@@ -224,5 +231,7 @@ class Restorer:
             failure = DilocoError(error.reason, error.message)
         else:
             failure = DilocoError(Reason.CHECKPOINT_FAILED, repr(error))
+        if self._may_retry and failure.reason is Reason.UNAVAILABLE:
+            raise failure
         _LOG.warning("%s: the checkpoint is not used: %s", self._learner_id, failure)
         self.failures.append(failure)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 import torch
 
 from learner_client.data.epochs import Epochs, can_seek, has_state
+
+_LOG: Final = logging.getLogger("learner_client")
 
 T = TypeVar("T")
 
@@ -66,6 +69,12 @@ class DataPosition:
         first_step = self._local_step()
         num_unsaved = max(first_step - self._saved.get("local_step", 0), 0)
         start = self._saved.get("batches", 0) + num_unsaved
+        if start:  # A warning, because a script that has not set up logging shows nothing less.
+            _LOG.warning(
+                "batches() continues after the data of %d inner steps; if the script skips that "
+                "data by itself, pass start=0",
+                first_step,
+            )
         batches = self._counted(epochs.from_batch(start), start)
         while num_unsaved and self._local_step() == first_step:
             yield next(batches)

@@ -238,9 +238,11 @@ class Island(Batching):
         """Like ``Learner.load_state_dict``. All ranks must call it, and rank 0's state is used."""
         self._ranks.meet("load_state_dict", None)
         self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
+        self._restores_itself = True
 
     def assume_restored(self) -> None:
-        """Like ``Learner.assume_restored``. It is not a collective."""
+        """Like ``Learner.assume_restored``. All ranks must call it."""
+        self._restores_itself = True
         if self._learner is not None:
             self._learner.assume_restored()
 

@@ -21,6 +21,7 @@ class Batching(ABC):
 
     _uses_grpc = False
     _has_checkpoints = False
+    _restores_itself = False
     _rank = 0
 
     def __init__(self) -> None:
@@ -37,7 +38,8 @@ class Batching(ABC):
 
         After a restart, the first call continues where this learner stopped, if the loader is a
         sequence, has ``state_dict``, or is a ``DataLoader`` over an indexable data set. The last
-        kind is shuffled reproducibly for that, and skips by index.
+        kind is shuffled reproducibly for that, and skips by index. This applies only to a learner
+        with checkpoints or snapshots, unless the script has restored it.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
@@ -54,7 +56,7 @@ class Batching(ABC):
             _check_workers(loader)
         if start is not None and start < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
-        may_resume = self._uses_grpc or self._has_checkpoints or start is not None
+        may_resume = (self._has_checkpoints and not self._restores_itself) or start is not None
         if may_resume and self.settings.data_mode == "shards":
             batches = self._position.batches(loader, start, shard=self.shard, rank=self._rank)
         else:

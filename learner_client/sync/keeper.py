@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
@@ -23,15 +24,19 @@ from learner_client.sync.inner_work import InnerWork
 
 _LOG: Final = logging.getLogger("learner_client")
 
+_OUTAGE_S: Final = 60.0
+"""A start waits this long for unreachable storage, since it would replace the checkpoint there."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Storage:
-    """Where a learner keeps its state. ``ClientSettings`` describes the fields."""
+    """Where a learner keeps its state. ``Learner`` describes the fields."""
 
     checkpoints: Location | None
     checkpoint_every_s: float
     resume_from: Location | None
     has_snapshots: bool
+    join_timeout_s: float | None
 
     def __post_init__(self) -> None:
         for location in (self.checkpoints, self.resume_from):
@@ -83,11 +88,16 @@ class StateKeeper:
         self._last_step: int | None = None
         self._is_void = False
 
-    def restore(self, run: RunFacts) -> None:
+    def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Restores a checkpoint of this run, if there is one. It blocks, and precedes the join.
 
+        Args:
+            run: describes the run.
+            waited_s: seconds since the first attempt.
+
         Raises:
-            DilocoError: as ``Restorer.restore``.
+            DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of
+                ``resume_from``.
         """
         if self._restorer is None:
             return
@@ -97,7 +107,8 @@ class StateKeeper:
                 snapshots.directory = SnapshotDirectory(Url(run.snapshots_url))
             except UsageError as error:
                 self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
-        self._restorer.locate(run)
+        patience_s = min(_OUTAGE_S, (self._storage.join_timeout_s or math.inf) / 2)
+        self._restorer.locate(run, may_retry=waited_s < patience_s)
         if self._inner.is_restored:
             return
         with self._exchange.join_progress.tracking():

@@ -197,11 +197,15 @@ class Worker:
 
     async def _restore(self, link: Link) -> None:
         """Waits for a leader, whose run decides which checkpoint the join must describe."""
+        began: float | None = None
         while True:
             try:
                 await self._search.settle()
                 facts = await fetch_facts(link.transport)
-                return await self._runtime.offload(partial(self._keeper.restore, facts))
+                now = self._runtime.clock()
+                began = now if began is None else began
+                restore = partial(self._keeper.restore, facts, waited_s=now - began)
+                return await self._runtime.offload(restore)
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
                     raise error from None

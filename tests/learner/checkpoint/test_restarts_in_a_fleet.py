@@ -10,10 +10,11 @@ from itertools import islice
 import pytest
 import torch
 
+from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.urls import Url
 from learner_client import Learner, SnapshotDirectory, load_training_state
-from learner_client.errors import DilocoError
+from learner_client.errors import DilocoError, Reason
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, make_model, make_settings, train
@@ -129,6 +130,7 @@ async def test_without_a_checkpoint_the_data_follows_the_local_step(tmp_path, ca
             list(islice(batches, 2))
             descend(again.model, again.optimizer)
             assert next(batches) == 3 * again.learner.local_step, "a step takes three batches"
+    assert "pass start=0" in caplog.text
     assert "a: FRESH_STATE" in caplog.text
     assert "has no checkpoint of this learner" in caplog.text
 
@@ -139,7 +141,29 @@ async def test_a_script_that_restores_by_itself_is_left_alone(tmp_path, caplog):
         again.learner.load_state_dict(first.learner.state_dict())
         async with again:
             assert (again.source, again.num_steps) == ("script", 0)
-    assert "FRESH_STATE" not in caplog.text
+            assert next(again.learner.batches(range(10**6))) == 0
+        assert "FRESH_STATE" not in caplog.text
+        async with Script(fleet, tmp_path, checkpoints="") as bare:
+            assert next(bare.learner.batches(range(10**6))) == 0 < bare.learner.local_step
+
+
+@pytest.mark.parametrize(("patience_s", "source"), [(60.0, "checkpoint"), (0.0, "fresh")])
+async def test_a_start_waits_for_unreachable_storage_but_not_for_ever(
+    tmp_path, monkeypatch, patience_s, source
+):
+    url, download, outages = f"file://{tmp_path}/bucket", objects.download, [1, 2]
+
+    def flaky(*arguments):
+        if outages:
+            raise DilocoError(Reason.UNAVAILABLE, f"outage {outages.pop()}")
+        download(*arguments)
+
+    monkeypatch.setattr(objects, "download", flaky)
+    monkeypatch.setattr("learner_client.sync.keeper._OUTAGE_S", patience_s)
+    async with serving(settings=SETTINGS) as fleet:
+        await trained(fleet, tmp_path, checkpoints=url)
+        async with Script(fleet, tmp_path, checkpoints=url) as again:
+            assert again.source == source
 
 
 async def test_weights_that_were_swapped_after_the_loop_are_not_resumed(tmp_path):
