@@ -110,7 +110,7 @@ class Accumulator:
         is_cancelled = self._has_moved & ~has_direction
         if not is_cancelled.any():
             return merged
-        average = Term(Sum(*self._vectors).dense(), factor * is_cancelled / total)
+        average = Term(Sum(*self._vectors).dense(), np.where(is_cancelled, factor / total, 0.0))
         return Sum(merged.dense(), average, units=units)
 
     def _relative(self, weight: float) -> float:
