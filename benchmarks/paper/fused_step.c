@@ -183,11 +183,12 @@ static void backward(const Block *w, Block *dw, const Saved *s, const Vec *rotar
     norm_back(w->norm1, dw->norm1, &s->norm1, d.mixed, dx);
 }
 
-/* Writes the gradient of the mean loss of `count` windows, [count, 17]. */
-void gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens, int count) {
+/* Returns the mean loss of `count` windows, [count, 17], and writes its gradient. */
+float gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens, int count) {
     Saved saved[LAYERS];
     _Alignas(64) Normed last;
     _Alignas(64) Vec x[2 * WIDTH], dy[2 * WIDTH], logits[2 * VOCAB];
+    float loss = 0;
     memset(dw, 0, sizeof *dw);
     for (int window = 0; window < count; window++, tokens += T + 1) {
         EACH(t, T) EACH(i, WIDTH) FLOATS(x)[i * T + t] = w->embedding[tokens[t] * WIDTH + i];
@@ -195,6 +196,7 @@ void gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *token
         norm(w->norm, x, &last);
         linear(w->embedding, last.output, logits, VOCAB, WIDTH, 0);
         softmax(logits, VOCAB, 1.f / (T * count));
+        EACH(t, T) loss -= logf(FLOATS(logits)[tokens[t + 1] * T + t] * (T * count));
         EACH(t, T) FLOATS(logits)[tokens[t + 1] * T + t] -= 1.f / (T * count);
         linear_back(w->embedding, dw->embedding, last.output, logits, dy, VOCAB, WIDTH);
         memset(x, 0, sizeof x);
@@ -202,6 +204,7 @@ void gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *token
         for (int i = LAYERS; i--;) backward(&w->blocks[i], &dw->blocks[i], &saved[i], rotary, x);
         EACH(t, T) EACH(i, WIDTH) dw->embedding[tokens[t] * WIDTH + i] += FLOATS(x)[i * T + t];
     }
+    return loss / (T * count);
 }
 
 /* Takes AdamW's step number `count` along `clip * dw`, on elements from `start` to `stop`. */

@@ -6,6 +6,7 @@ are the shipped trainer's own, and a test holds the steps against it.
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import functools
 import math
@@ -51,6 +52,7 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
         subprocess.run([COMPILER, *flags, source, "-o", path, "-lm"], check=True)
         library = ctypes.CDLL(path)
     library.gradient.argtypes = [ctypes.c_void_p] * 4 + [ctypes.c_int]
+    library.gradient.restype = ctypes.c_float
     library.adamw.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int] * 3 + [ctypes.c_float] * 4
     return library
 
@@ -84,6 +86,14 @@ class FusedTrainee:
         self._pointers = [row.ctypes.data for row in self._state]
         self._assign_optimizers()
 
+    def __deepcopy__(self, memo: dict[int, object]) -> FusedTrainee:
+        twin = copy.copy(self)
+        twin._clock, twin._batches = copy.copy(self._clock), copy.copy(self._batches)
+        twin._state = torch.tensor(self._state).numpy()
+        twin._pointers = [row.ctypes.data for row in twin._state]
+        twin._assign_optimizers()
+        return twin
+
     def _assign_optimizers(self) -> None:
         self._views: dict[str, Array] = {}
         self._adamw_ranges: list[list[int]] = []
@@ -111,6 +121,11 @@ class FusedTrainee:
         """See `Trainee`."""
         return self
 
+    @property
+    def weights(self) -> Tensor:
+        """A view of all parameters, fp32 [n]."""
+        return torch.from_numpy(self._state[0])
+
     def follow(self, entry: TraceEntry) -> None:
         """See `Trainee`."""
         assert entry.batch_share in {0.0, 1.0}, "batches are full"
@@ -119,11 +134,22 @@ class FusedTrainee:
 
     def step(self, global_step: int) -> int:
         """See `Trainee`."""
-        settings, batches = self._setup.trainer, self._batches
+        tokens = self.next_batch()
+        self.learn(tokens, global_step)
+        return len(tokens) * _LENGTH
+
+    def next_batch(self) -> Array:
+        """Returns the next windows of its shard, int64 [batch, 17]."""
+        batches = self._batches
         tokens = self._windows[batches.windows_at(batches.position)].astype(np.int64, order="C")
         batches.position += 1
+        return tokens
+
+    def learn(self, tokens: Array, global_step: int) -> float:
+        """Takes a step on contiguous int64 [batch, 17], and returns the loss before it."""
+        settings = self._setup.trainer
         inputs = self._rotary.data_ptr(), tokens.ctypes.data, len(tokens)
-        self._library.gradient(*self._pointers[:2], *inputs)
+        loss: float = self._library.gradient(*self._pointers[:2], *inputs)
         weights, gradient, first = self._state[:3]
         norm = math.sqrt(gradient @ gradient) + 1e-6
         clip = min((settings.gradient_clip or math.inf) / norm, 1.0)
@@ -138,7 +164,7 @@ class FusedTrainee:
             first[places] = momentum = fresh + mu * first[places]
             update = 0.2 * math.sqrt(places.shape[2]) * _orthogonalized(fresh + mu * momentum)
             weights[places] = (1 - rate * settings.weight_decay) * weights[places] - rate * update
-        return len(tokens) * _LENGTH
+        return loss
 
     def _parts(self, fragment: Fragment) -> list[Array]:
         return [

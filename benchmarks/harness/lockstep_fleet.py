@@ -1,0 +1,209 @@
+"""Learners in lockstep with the synchronizer's real core and merge, without a network or a store.
+
+A fleet can be forked, so experiments share the training that precedes their faults.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from benchmarks.paper.fused_step import FusedTrainee
+from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.kernels import Sum
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
+from decoupled_diloco.values.versions import Incarnation, Version
+from diloco_fleet.replay.host import vector_of
+from learner_client.model.parameters import ModuleParameters
+from learner_client.train.evaluate import evaluate
+from learner_client.train.setup import Setup
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.losses import LossJudge
+from synchronizer_server.core.state import Restored
+from synchronizer_server.core.synchronizer import SynchronizerCore
+from synchronizer_server.fragments.merger import Merger, Staged
+
+
+@dataclass(slots=True)
+class Member:
+    """A learner.
+
+    Attributes:
+        applied_at: by fragment, the local step of its latest update.
+        reads_noise: True while it trains on random bytes.
+    """
+
+    trainee: FusedTrainee
+    applied_at: list[int]
+    loss: float = 0.0
+    reads_noise: bool = False
+
+
+class LockstepFleet:
+    """A run in which an inner step takes one second, and a round takes no time.
+
+    Attributes:
+        is_guarded: if False, rounds are not damped and losses are not judged.
+        num_damped: rounds that were damped.
+        quarantined: learners that were ever quarantined.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        self.setup, self.is_guarded = setup, True
+        self.local_step = self.num_damped = 0
+        self.quarantined: set[str] = set()
+        self._model, self._term = setup.build_model(), 0
+        self._parameters = ModuleParameters(self._model)
+        self._layout = layout = layout_in(setup.run, self._parameters.tensors)
+        seed = [vector_of(self._parameters, layout, x.index).numpy() for x in layout.fragments]
+        self.states = [FragmentState.seeded(x) for x in seed]
+        self._versions = [Version(1, 0, x.digest()) for x in self.states]
+        self._staged: dict[ev.PushKey, Staged] = {}
+        self._tokens_per_step = setup.trainer.batch_size * setup.trainer.sequence_length
+        self.members: dict[str, Member] = {}
+        for shard in range(setup.run.num_learners):
+            self.members[f"learner-{shard}"] = member = Member(FusedTrainee(setup), [0] * len(seed))
+            member.trainee.follow(TraceEntry(shard=ShardPlace(shard=shard)))
+        self.start_leader()
+
+    @property
+    def global_step(self) -> int:
+        """The newest published round."""
+        return max(x.global_step for x in self._versions)
+
+    def fork(self, *, is_guarded: bool = True) -> LockstepFleet:
+        """Returns an independent copy."""
+        shared = self.setup, self._layout, self._model, self._parameters, self._merger, *self.states
+        twin = copy.deepcopy(self, {id(x): x for x in shared})
+        twin.is_guarded = is_guarded
+        return twin
+
+    def start_leader(self) -> None:
+        """Begins a term with a leader that knows only the published versions."""
+        self._term = term = self._term + 1
+        run, self._life = self.setup.run, Incarnation(term, term)
+        restored = Restored(
+            global_step=self.global_step, versions=tuple(self._versions), quorum=run.quorum,
+            incarnations={}, shards={}, local_steps={}, tokens_merged={},
+        )  # fmt: skip
+        self._core = SynchronizerCore(
+            run, term=term, num_fragments=len(self.states), restored=restored, now=self.local_step
+        )
+        self._merger = Merger(self._layout, run, term)
+        self._judge = LossJudge(run.sync_interval, run.loss_tolerance)
+        for shard, name in enumerate(self.members):
+            self._handle(ev.LearnerJoined(learner_id=name, incarnation=self._life, shard=shard))
+            self._handle(ev.StreamOpened(learner_id=name, incarnation=self._life))
+
+    def remove(self, name: str) -> None:
+        """Ends a learner for good."""
+        del self.members[name]
+        self._judge.pause(name)
+        self._handle(ev.LearnerLeft(learner_id=name, incarnation=self._life, reason="preempted"))
+
+    def train(self) -> None:
+        """Has every learner take an inner step, unknown to the leader."""
+        self.local_step += 1
+        for member in self.members.values():
+            tokens = member.trainee.next_batch()
+            if member.reads_noise:
+                tokens = np.random.default_rng(self.local_step).integers(256, size=tokens.shape)
+            member.loss = member.trainee.learn(tokens, self.global_step)
+
+    def run_rounds(self, count: int) -> None:
+        """Trains and reports until this many more rounds are published."""
+        end = self.global_step + count
+        while self.global_step < end:
+            self.train()
+            for name, member in self.members.items():
+                report = ev.StepReported(
+                    learner_id=name,
+                    incarnation=self._life,
+                    local_step=self.local_step,
+                    num_steps=1,
+                    num_tokens=self._tokens_per_step,
+                )
+                self._handle(report)
+                if self.is_guarded:
+                    self._judge_loss(name, member.loss)
+
+    def _judge_loss(self, name: str, loss: float) -> None:
+        before = self._judge.divergence(name)
+        self._judge.observe(name, loss)
+        if (divergence := self._judge.divergence(name)) != before:
+            self._handle(ev.LossJudged(learner_id=name, divergence=divergence))
+
+    def apply(self, member: Member, fragment: int) -> None:
+        """Overwrites a learner's fragment with the published copy."""
+        published = torch.from_numpy(self.states[fragment].published)
+        member.trainee.write_fragment(self._layout.fragments[fragment], published)
+        member.applied_at[fragment] = self.local_step
+
+    def held_out_loss(self, max_tokens: int) -> float:
+        """Measures the published model, in nats per token."""
+        for fragment, state in zip(self._layout.fragments, self.states, strict=True):
+            self._parameters.write_fragment(fragment, torch.from_numpy(state.published))
+        tokens, length = self.setup.corpus.held_out, self.setup.trainer.sequence_length
+        return evaluate(
+            self._model, tokens, sequence_length=length, max_tokens=max_tokens, batch_size=128
+        ).loss
+
+    def _handle(self, event: ev.Event) -> None:
+        events = deque([event])
+        while events:
+            for effect in self._core.handle(events.popleft(), self.local_step):
+                events.extend(self._carry_out(effect))
+
+    def _carry_out(self, effect: fx.Effect) -> list[ev.Event]:
+        match effect:
+            case fx.SendPull(learner_id=name, global_step=step, fragment=fragment):
+                return self._push(ev.PushKey(name, self._life, step, fragment))
+            case fx.AcceptPush(key=key, weight=weight):
+                staged, momentum = self._staged.pop(key), self.states[key.fragment].momentum
+                self._merger.add(key.global_step, key.fragment, staged, weight, momentum=momentum)
+            case fx.AnswerPush():
+                self._staged.pop(effect.key, None)
+            case fx.MergeRound():
+                return [self._merge(effect.global_step, effect.fragment)]
+            case fx.PersistRound():
+                return [ev.RoundPersisted(global_step=effect.summary.global_step)]
+            case fx.PublishRound():
+                for member in self.members.values():
+                    self.apply(member, effect.summary.fragment)
+            case fx.QuarantineChanged():
+                self.quarantined.add(effect.learner_id)
+        return []
+
+    def _push(self, key: ev.PushKey) -> list[ev.Event]:
+        member, p, codec = self.members[key.learner_id], key.fragment, self.setup.run.codec_up
+        local = vector_of(member.trainee, self._layout, p).numpy()
+        payload = get_codec(codec).encode(Sum(self.states[p].published - local))
+        self._staged[key], norm = self._merger.decode(codec, payload, p)
+        num_steps = self.local_step - member.applied_at[p]
+        header = ev.PushOpened(
+            key=key,
+            term=self._term,
+            base=self._versions[p],
+            local_step=self.local_step,
+            num_steps=num_steps,
+            num_tokens=num_steps * self._tokens_per_step,
+        )
+        return [header, ev.PushStaged(key=key, norm=norm)]
+
+    def _merge(self, step: int, p: int) -> ev.RoundMerged:
+        round_ = self._core.state.round(step)
+        assert round_ is not None, "a round is in flight until it is published"
+        assert len(round_.accepted) + len(round_.dropped) == len(round_.live), "all keep in step"
+        damping = round_.damping if self.is_guarded else 1.0
+        self.num_damped += damping < 1
+        gradient = self._merger.take_sum(step, damping)
+        merged = self._merger.merge(step, p, self._versions[p], self.states[p], gradient=gradient)
+        self.states[p], self._versions[p] = merged.state, merged.update.result
+        return ev.RoundMerged(global_step=step, version=merged.update.result)

@@ -1,0 +1,257 @@
+"""Measures what faults do to the held-out loss of `micro`, with and without their remedies.
+
+Each fault strikes a fork of a fleet that has trained for 50 syncs at a constant rate.
+benchmarks/README.md describes the method. It needs a C compiler.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import multiprocessing
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import click
+import torch
+
+from benchmarks.harness.lockstep_fleet import LockstepFleet
+from benchmarks.harness.output import SEEDS
+from benchmarks.paper.training import SEQUENCE_LENGTH
+from benchmarks.quality.__main__ import write_corpora
+from benchmarks.quality.report import table_of
+from benchmarks.quality.runs import DENSE
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.files import write_atomically
+from learner_client.model.replacement import ReplacementCheck
+from learner_client.train.corpus import Corpus, open_corpus
+from learner_client.train.model_config import config_for
+from learner_client.train.settings import TrainSettings
+from learner_client.train.setup import Setup
+
+H, P = 24, 12
+SYNCS_BEFORE, SYNCS_AFTER = 50, 20
+MAX_RISE, MAX_EXCESS = 0.15, 0.02
+OUTAGES: Final = (5, 20, 100)
+_OUTER_RATES: Final = {"isoloco": 0.7, "nesterov": 0.4}
+_HELD_OUT_TOKENS: Final = 16_384
+_CONTROL, _SHRINK, _NOISE = "none", "8 learners become 1", "a learner trains on random bytes"
+
+
+class Cell(NamedTuple):
+    """A fleet that is trained once, and then forked for each fault."""
+
+    optimizer: str
+    seed: int
+    num_learners: int = 4
+
+
+CELLS: Final = (
+    *(Cell(x, SEEDS[0], count) for count in (4, 8) for x in _OUTER_RATES),
+    *(Cell(x, seed) for seed in SEEDS[1:] for x in _OUTER_RATES),
+)
+
+
+class Harm(NamedTuple):
+    """The effect of one fault, in nats per byte.
+
+    Attributes:
+        rise: the highest loss after the fault, above the loss before it.
+        excess: the loss `SYNCS_AFTER` syncs later, above that of the undisturbed fleet.
+    """
+
+    fault: str
+    is_guarded: bool
+    rise: float
+    excess: float
+    num_damped: int
+    num_quarantined: int
+
+    @property
+    def holds(self) -> bool:
+        """Whether it is within the bounds. Those of lost learners leave out their missing data."""
+        if self.fault == _CONTROL:
+            return not (self.excess or self.num_damped or self.num_quarantined)
+        loses_data = self.fault in {_SHRINK, _NOISE}
+        return not self.is_guarded or (
+            self.rise <= MAX_RISE
+            and (loses_data or self.excess <= MAX_EXCESS)
+            and self.num_quarantined == (self.fault == _NOISE)
+        )
+
+
+def fleet_for(cell: Cell, corpus: Corpus) -> LockstepFleet:
+    """Returns the untrained fleet of a cell."""
+    run = RunSettings(
+        num_learners=cell.num_learners,
+        num_fragments=P,
+        sync_interval=H,
+        outer_optimizer=cell.optimizer,
+        outer_learning_rate=_OUTER_RATES[cell.optimizer],
+    )
+    trainer = TrainSettings(
+        preset=DENSE,
+        sequence_length=SEQUENCE_LENGTH,
+        batch_size=8,
+        min_learning_rate_ratio=1.0,
+        num_shards=cell.num_learners,
+        seed=cell.seed,
+    )
+    config = config_for(trainer, corpus.info)
+    return LockstepFleet(Setup(run=run, trainer=trainer, corpus=corpus, config=config))
+
+
+def _shrink(fleet: LockstepFleet) -> None:
+    for name in list(fleet.members)[1:]:
+        fleet.remove(name)
+
+
+def _read_noise(fleet: LockstepFleet) -> None:
+    fleet.members["learner-0"].reads_noise = True
+
+
+def _load_checkpoint(fleet: LockstepFleet) -> None:
+    """One learner loads the initial weights, and takes the published ones if its check notices."""
+    member, initial = fleet.members["learner-0"], fleet.setup.build_model().parameters()
+    weights = member.trainee.weights
+    check = ReplacementCheck([weights])
+    with check.watching():
+        weights.copy_(torch.nn.utils.parameters_to_vector(initial).detach())
+        check.before_step(torch.optim.SGD([weights]))  # the fused step calls no hooks
+        fleet.train()
+        if fleet.is_guarded and check.were_replaced():
+            for fragment in range(P):
+                fleet.apply(member, fragment)
+
+
+def _restart(fleet: LockstepFleet) -> None:
+    """All processes start again from the published model. The remedy keeps AdamW's state."""
+    fleet.start_leader()
+    for member in fleet.members.values():
+        if not fleet.is_guarded:
+            member.trainee.restore({name: 0 * x for name, x in member.trainee.capture().items()})
+        for fragment in range(P):
+            fleet.apply(member, fragment)
+
+
+_FAULTS: Final[dict[str, Callable[[LockstepFleet], None]]] = {
+    _CONTROL: lambda _: None,
+    _NOISE: _read_noise,
+    "checkpoint loaded after joining": _load_checkpoint,
+    "restart, optimizer state kept or lost": _restart,
+}
+
+
+def _disturbed(cell: Cell, fleet: LockstepFleet) -> Iterator[tuple[str, LockstepFleet]]:
+    """Yields a fork just after each fault. Later seeds repeat only the remedied outages."""
+    is_first, is_large = cell.seed == SEEDS[0], cell.num_learners == 8
+    guards = (True, False) if is_first else (True,)
+    for name, strike in ({_SHRINK: _shrink} if is_large else _FAULTS).items():
+        for is_guarded in guards if is_first or name == _CONTROL else ():
+            strike(fork := fleet.fork(is_guarded=is_guarded))
+            yield name, fork
+    offline = fleet.fork()
+    for length in () if is_large else OUTAGES:
+        while offline.local_step < fleet.local_step + length * H:
+            offline.train()
+        for is_guarded in guards:
+            fork = offline.fork(is_guarded=is_guarded)
+            fork.start_leader()
+            yield f"outage of {length} H", fork
+
+
+def measure(cell: Cell, corpus: Corpus) -> Iterator[Harm]:
+    """Trains a cell. It evaluates every round of the first sync after a fault, then every sync."""
+    fleet = fleet_for(cell, corpus)
+    fleet.run_rounds(SYNCS_BEFORE * P)
+    control = fleet.fork(is_guarded=False)
+    control.run_rounds(SYNCS_AFTER * P)
+    before, undisturbed = (x.held_out_loss(_HELD_OUT_TOKENS) for x in (fleet, control))
+    for fault, fork in _disturbed(cell, fleet):
+        losses = []
+        for count in [1] * P + [P] * (SYNCS_AFTER - 1):
+            fork.run_rounds(count)
+            losses.append(fork.held_out_loss(_HELD_OUT_TOKENS))
+        rise, excess = max(losses) - before, losses[-1] - undisturbed
+        yield Harm(fault, fork.is_guarded, rise, excess, fork.num_damped, len(fork.quarantined))
+
+
+def _measure_once(data: Path, folder: Path, deadline: float, cell: Cell) -> list[Harm]:
+    """Returns the stored results of a cell, or else measures it if there is still time."""
+    path = folder / f"{cell.optimizer}-{cell.num_learners}-{cell.seed}.json"
+    if not path.exists():
+        if time.time() > deadline:
+            return []
+        torch.set_num_threads(1)
+        text = json.dumps(list(measure(cell, open_corpus(data))))
+        write_atomically(path, lambda temporary: temporary.write_text(text, encoding="utf-8"))
+    return [Harm(*x) for x in json.loads(path.read_text(encoding="utf-8"))]
+
+
+def _line(optimizer: str, fault: str, harms: Sequence[Harm]) -> dict[str, str]:
+    def each(name: str, form: str, *, is_guarded: bool = True) -> str:
+        return " ".join(format(getattr(x, name), form) for x in harms if x.is_guarded == is_guarded)
+
+    return {
+        "optimizer": optimizer,
+        "fault": fault,
+        "rise": each("rise", "+.3f"),
+        "excess": each("excess", "+.3f"),
+        "damped rounds": each("num_damped", "d"),
+        "quarantined": each("num_quarantined", "d"),
+        "rise, no remedy": each("rise", "+.3f", is_guarded=False),
+        "excess, no remedy": each("excess", "+.3f", is_guarded=False),
+        "verdict": "holds" if all(x.holds for x in harms) else "FAILS",
+    }
+
+
+def report(results: Mapping[Cell, Sequence[Harm]]) -> str:
+    """Returns a table with one line per optimizer and fault."""
+    lines = defaultdict(list)
+    for cell, harms in sorted(results.items()):
+        for harm in harms:
+            lines[cell.optimizer, harm.fault].append(harm)
+    return (
+        f"Held-out nats per byte of {DENSE} at H = {H}, one figure per seed.\n"
+        f"Rise: the highest loss after the fault, above the loss before it. At most {MAX_RISE}.\n"
+        f"Excess: the loss {SYNCS_AFTER} syncs later, above an undisturbed fleet without remedies. "
+        f"At most {MAX_EXCESS}, unless learners are lost.\n\n"
+    ) + table_of([_line(*key, harms) for key, harms in lines.items()])
+
+
+@click.command(help=__doc__)
+@click.option(
+    "--results",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="folder that keeps finished cells, from which a later call resumes",
+)
+@click.option(
+    "--minutes", type=click.FloatRange(min=0), default=math.inf, help="start no cell after this"
+)
+@click.option("--jobs", type=click.IntRange(min=1), default=2, help="cells at once  [default: 2]")
+def main(results: Path | None, minutes: float, jobs: int) -> None:
+    with (
+        tempfile.TemporaryDirectory(prefix="harm-") as scratch,
+        ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
+    ):
+        data, folder = write_corpora(Path(scratch), ())[DENSE].folder, results or Path(scratch)
+        folder.mkdir(parents=True, exist_ok=True)
+        work = partial(_measure_once, data, folder, time.time() + 60 * minutes)
+        found = {cell: x for cell, x in zip(CELLS, pool.map(work, CELLS), strict=True) if x}
+    if found:
+        print(report(found))
+    if len(found) < len(CELLS):
+        sys.exit(f"{len(found)} of {len(CELLS)} cells are done; --results keeps and resumes them")
+    if not all(x.holds for harms in found.values() for x in harms):
+        sys.exit("a fault harmed the model beyond its bound")
+
+
+if __name__ == "__main__":
+    main()

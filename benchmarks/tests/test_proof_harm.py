@@ -1,0 +1,53 @@
+"""The fleet of `make proof-harm` shows the harm of an outage, and its verdicts can fail."""
+
+import argparse
+
+import pytest
+
+from benchmarks.proofs.harm import Cell, H, Harm, P, fleet_for, report
+from learner_client.train.corpus import open_corpus, write_corpus
+from learner_client.train.tokenizer import ByteTokenizer
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("harm") / "text"
+    write_corpus([argparse.__file__], folder, ByteTokenizer(), sequence_length=16)
+    fleet = fleet_for(Cell("isoloco", seed=0, num_learners=2), open_corpus(folder))
+    fleet.run_rounds(20 * P)
+    return fleet
+
+
+@pytest.mark.integration
+def test_remedies_change_no_bit_of_an_undisturbed_run(fleet):
+    guarded, plain = fleet.fork(), fleet.fork(is_guarded=False)
+    for fork in (guarded, plain):
+        fork.run_rounds(P)
+        assert fork.local_step == fleet.local_step + H
+    ours, theirs, before = ([x.digest() for x in y.states] for y in (guarded, plain, fleet))
+    assert ours == theirs != before
+    assert guarded.num_damped == 0
+
+
+@pytest.mark.integration
+def test_long_outage_raises_the_loss_only_without_damping(fleet):
+    offline, rises = fleet.fork(), {}
+    for _ in range(30 * H):
+        offline.train()
+    offline.start_leader()
+    for is_guarded in (True, False):
+        fork = offline.fork(is_guarded=is_guarded)
+        fork.run_rounds(P)
+        rises[is_guarded] = fork.held_out_loss(2048) - fleet.held_out_loss(2048)
+    assert rises[True] < 0.15
+    assert rises[False] > 0.5
+
+
+@pytest.mark.parametrize(
+    "change", [{"rise": 0.16}, {"excess": 0.03}, {"excess": float("nan")}, {"num_quarantined": 1}]
+)
+def test_one_seed_beyond_a_bound_fails_its_line(change):
+    good = Harm("outage", True, rise=0.15, excess=0.02, num_damped=P, num_quarantined=0)
+    results = {Cell("isoloco", 0): [good]}
+    assert "FAILS" not in report(results)
+    assert "FAILS" in report(results | {Cell("isoloco", 1): [good._replace(**change)]})
