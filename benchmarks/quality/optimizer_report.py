@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.quality.cells import Measured
-from benchmarks.quality.optimizers import AFTER, BEFORE, GOALS, SEEDS, Contender, Optimizers
+from benchmarks.quality.optimizers import (
+    AFTER,
+    BEFORE,
+    GOALS,
+    SEEDS,
+    SINGLE_LEARNERS,
+    Contender,
+    Optimizers,
+)
 from benchmarks.quality.report import finite_spread, table_of, verdict
 from benchmarks.quality.search import BETA1, MUON, OUTER_MOMENTUM, OUTER_RATE, value_of
 
@@ -49,6 +58,14 @@ def _goals(complete: Complete) -> Iterator[str]:
     yield f"- {AFTER.table}, {AFTER.name}, within half the gap of nesterov: {said}"
 
 
+def _against_one_learner(complete: Complete) -> Iterator[dict[str, str]]:
+    for single, fleets in SINGLE_LEARNERS.items():
+        for fleet in fleets:
+            if single in complete and fleet in complete:
+                gaps = replace(complete[fleet], baselines=complete[single].ours).gaps
+                yield {"model": fleet.table, "run": fleet.name, "% above": finite_spread(gaps, 2)}
+
+
 def optimizer_markdown(complete: Complete) -> str:
     """The goals, and every table that has a line."""
     parts = [
@@ -56,6 +73,8 @@ def optimizer_markdown(complete: Complete) -> str:
         f"standard deviation over seeds {', '.join(map(str, SEEDS))}. Searches use seed 0.",
         "\n".join(_goals(complete)),
     ]
+    if lines := list(_against_one_learner(complete)):
+        parts += ["## Against one learner with the same outer optimizer", table_of(lines)]
     for table in dict.fromkeys(x.table for x in complete):
         cells = sorted(
             (x for x in complete if x.table == table), key=lambda x: (x.is_fleet, x.name)

@@ -100,6 +100,18 @@ BEFORE: Final = _LARGER.vary("M = 4, nesterov", _NESTEROV)
 AFTER: Final = _LARGER.vary("M = 4, isoloco", _ISOLOCO, halves_rate=True)
 """Its gap is to be at most half that of `BEFORE`."""
 
+_FOUR_NESTEROV: Final = _LONG.vary("M = 4, nesterov", _NESTEROV)
+_EIGHT_NESTEROV: Final = _LONG.vary("M = 8, nesterov", _NESTEROV | {"learners": 8})
+SINGLE_LEARNERS: Final = {
+    _FOUR.vary("M = 1, isoloco", {"learners": 1}, RATE): (_FOUR, _EIGHT),
+    _FOUR_NESTEROV.vary("M = 1, nesterov", {"learners": 1}): (_FOUR_NESTEROV, _EIGHT_NESTEROV),
+    AFTER.vary("M = 1, isoloco", {"learners": 1}): (AFTER,),
+}
+"""One learner with the whole batch, and the fleets that have its outer optimizer.
+
+Their gap is the cost of splitting a run. The gap to AdamW includes the outer optimizer's gain.
+"""
+
 
 def _further() -> list[Contender]:
     """Inner optimizers, late updates and tiles; the costly ones come last."""
@@ -119,16 +131,16 @@ def _further() -> list[Contender]:
         late.vary("M = 4, heloco", _outer("heloco", 0.7, 0.7), OUTER_RATE),
         Contender(INNER, "M = 4, cgad", cgad, {"stale": False}, (OUTER_RATE,)),
         muon_fleet.vary("M = 4, Muon, isoloco", _outer("isoloco", 0.55, 0.7), OUTER_RATE),
-        _LONG.vary("M = 4, nesterov", _NESTEROV),
+        _FOUR_NESTEROV,
         *(AFTER.vary(f"M = 4, isoloco, tile {x}", {"outer_tile": x}) for x in (16, 128)),
-        _LONG.vary("M = 8, nesterov", _NESTEROV | {"learners": 8}),
+        _EIGHT_NESTEROV,
     ]
 
 
 class Optimizers:
     """A `Suite` of contenders."""
 
-    _CELLS: Final = (_LONG, *GOALS, _LARGER, BEFORE, AFTER, *_further())
+    _CELLS: Final = (_LONG, *GOALS, _LARGER, BEFORE, AFTER, *SINGLE_LEARNERS, *_further())
 
     def cells(self) -> Sequence[Contender]:
         """See `Suite`."""
