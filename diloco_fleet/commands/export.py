@@ -59,8 +59,8 @@ def _describe_shipped_model(source: Path, out: Path) -> None:
 
 def _upload_description(source: Path, out: Url) -> None:
     """Like `_describe_shipped_model`, for an export in object storage."""
+    from learner_client.published.export import upload_model
     from learner_client.train.architecture import CONFIG_FILE
-    from learner_client.train.export import upload_model
 
     if objects.exists(out / CONFIG_FILE):
         return
@@ -117,7 +117,8 @@ def command(
     from learner_client.published.sources import is_address, open_published
 
     security = security_of(flags, is_run_dir=False) if is_address(source) else None
-    with open_published(source, security, timeout) as model:
+    scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
+    with open_published(source, security, timeout, scratch) as model:
         files = write_export(
             model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )

@@ -1,12 +1,12 @@
-"""Writes a published model as safetensors, in the file layout of Hugging Face checkpoints."""
+"""Writes models as safetensors, in the file layout of Hugging Face checkpoints."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,6 +26,7 @@ MODEL_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
 MAX_SHARD_BYTES: Final = 5 * 10**9
 
+_LAST_FILES: Final = (INDEX_FILE, "config.json")
 _MAX_HEADER_BYTES: Final = 10**8
 _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
 
@@ -56,19 +57,51 @@ def write_export(
         DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.
     """
     shards = _sharded(_entries(model, as_float32), max_shard_bytes)
-    if isinstance(directory, Url):
-        names = [name for name in objects.sizes(directory) if _WEIGHTS.fullmatch(name)]
-        _check_no_base_model(model, (directory / name for name in names))
-        contents = _contents(model, shards)
-        _replace_objects(directory, contents, names)
-        return [directory / name for name in contents]
-    with storage_errors(directory, "writing"):
-        directory.mkdir(parents=True, exist_ok=True)
-        old = [path for path in directory.iterdir() if _WEIGHTS.fullmatch(path.name)]
-        _check_no_base_model(model, old)
-        contents = _contents(model, shards)
-        _replace(directory, contents, old)
+    _check_no_base_model(model, (directory / name for name in _weights_in(directory)))
+    contents = _contents(model, shards)
+    write_files(directory, contents)
     return [directory / name for name in contents]
+
+
+def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:
+    """Writes files of a model, none of which appears before all are complete.
+
+    The index and ``config.json`` describe the other files, so they appear last. New weights replace
+    all earlier weights and their index, however those were sharded.
+
+    Args:
+        directory: created where missing, or a folder in object storage.
+        contents: the blocks of each file, by name.
+
+    Raises:
+        DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.
+    """
+    has_weights = any(map(_WEIGHTS.fullmatch, contents))
+    with ExitStack() as stack:
+        if isinstance(directory, Path):
+            stack.enter_context(storage_errors(directory, "writing"))
+            directory.mkdir(parents=True, exist_ok=True)
+        commits = [
+            stack.enter_context(_staged(directory / name, contents[name]))
+            for name in sorted(contents, key=lambda name: name in _LAST_FILES)
+        ]
+        if has_weights:
+            # Without an index, a crash between two commits leaves no loadable mix of two exports.
+            _remove(directory / INDEX_FILE)
+        for commit in commits:
+            commit()
+        if has_weights:
+            for name in _weights_in(directory) - contents.keys():
+                _remove(directory / name)
+        if isinstance(directory, Path):
+            fsync_path(directory)
+
+
+def upload_model(directory: Path, url: Url) -> None:
+    """Copies the files of a model's directory to object storage with `write_files`."""
+    with storage_errors(directory, "reading"):
+        paths = filter(Path.is_file, directory.iterdir())
+        write_files(url, {path.name: objects.blocks_of(path) for path in paths})
 
 
 def _entries(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
@@ -100,7 +133,7 @@ def _sharded(entries: Iterator[Entry], max_shard_bytes: int) -> dict[str, list[E
 
 
 def _contents(model: PublishedModel, shards: dict[str, list[Entry]]) -> dict[str, objects.Blocks]:
-    """Returns the blocks of each file by name, the index last."""
+    """Returns the blocks of each file by name."""
     metadata = {
         "format": "pt",
         "diloco_run_id": model.run_id,
@@ -111,15 +144,15 @@ def _contents(model: PublishedModel, shards: dict[str, list[Entry]]) -> dict[str
         name: iter_file(entries, metadata) for name, entries in shards.items()
     }
     if len(shards) > 1:
-        contents[INDEX_FILE] = [_index(shards)]
+        contents[INDEX_FILE] = _index(shards)
     return contents
 
 
-def _index(shards: dict[str, list[Entry]]) -> bytes:
+def _index(shards: dict[str, list[Entry]]) -> Iterator[bytes]:
     total = sum(entry.num_bytes for entries in shards.values() for entry in entries)
     files = {entry.name: name for name, entries in shards.items() for entry in entries}
     index = {"metadata": {"total_size": total}, "weight_map": files}
-    return (json.dumps(index, indent=2) + "\n").encode()
+    yield (json.dumps(index, indent=2) + "\n").encode()
 
 
 def _check_no_base_model(model: PublishedModel, old: Iterable[Path | Url]) -> None:
@@ -142,41 +175,38 @@ def _tensor_names(path: Path | Url) -> Collection[str]:
         if isinstance(path, Url):
             length = int.from_bytes(objects.read(path, 0, 8), "little")
             return set(json.loads(objects.read(path, 8, 8 + min(length, _MAX_HEADER_BYTES))))
-        with safetensors.safe_open(path, "pt") as file:
+        with storage_errors(path, "reading"), safetensors.safe_open(path, "pt") as file:
             return set(file.keys())
     except (safetensors.SafetensorError, json.JSONDecodeError, UnicodeDecodeError, TypeError):
         return ()
 
 
-def _replace_objects(folder: Url, contents: Mapping[str, objects.Blocks], old: list[str]) -> None:
-    """Uploads all files without showing them, then shows them in the order of `_replace`."""
-    with ExitStack() as uploads:
-        commits = [
-            uploads.enter_context(objects.staged(folder / name, blocks))
-            for name, blocks in contents.items()
-        ]
-        objects.remove([folder / INDEX_FILE])
-        for commit in commits:
-            commit()
-    objects.remove(folder / name for name in old if name not in contents)
+def _weights_in(directory: Path | Url) -> set[str]:
+    if isinstance(directory, Url):
+        return set(filter(_WEIGHTS.fullmatch, objects.sizes(directory)))
+    with storage_errors(directory, "reading"):
+        return {path.name for path in directory.glob("model*") if _WEIGHTS.fullmatch(path.name)}
 
 
-def _replace(directory: Path, contents: Mapping[str, objects.Blocks], old: list[Path]) -> None:
-    """Writes all files under temporary names, then renames them, the index last."""
-    temporary = {name: directory / f".{name}.{os.getpid()}.tmp" for name in contents}
+@contextmanager
+def _staged(target: Path | Url, blocks: objects.Blocks) -> Iterator[Callable[[], object]]:
+    """Writes a file invisibly, and yields a function that makes it visible."""
+    if isinstance(target, Url):
+        with objects.staged(target, blocks) as commit:
+            yield commit
+        return
+    temporary = target.with_name(f".{target.name}.{os.getpid()}.tmp")
     try:
-        for name, blocks in contents.items():
-            with temporary[name].open("wb") as file:
-                file.writelines(blocks)
-            fsync_path(temporary[name])
-        # Without an index, a crash between two renames leaves no loadable mix of two exports.
-        (directory / INDEX_FILE).unlink(missing_ok=True)
-        for name, path in temporary.items():
-            path.replace(directory / name)
-        for path in old:
-            if path.name not in contents:
-                path.unlink(missing_ok=True)
-        fsync_path(directory)
+        with temporary.open("wb") as file:
+            file.writelines(blocks)
+        fsync_path(temporary)
+        yield partial(temporary.replace, target)
     finally:
-        for path in temporary.values():
-            path.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
+
+
+def _remove(target: Path | Url) -> None:
+    if isinstance(target, Url):
+        objects.remove([target])
+    else:
+        target.unlink(missing_ok=True)

@@ -7,6 +7,7 @@ import random
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
@@ -24,13 +25,16 @@ from learner_client.transport.leaders import LeaderSearch, search_for
 _NAME = "export"
 
 
-def download(address: str | Sequence[str], security: Security, timeout_s: float) -> PublishedModel:
-    """Downloads a consistent cut into memory, 4 bytes per parameter.
+def download(
+    address: str | Sequence[str], security: Security, timeout_s: float, scratch: Path | None = None
+) -> PublishedModel:
+    """Downloads a consistent cut, which takes 4 bytes per parameter.
 
     Args:
         address: ``host:port``, one or several; the leader is asked.
         security: how connections are protected.
         timeout_s: for how long failed attempts are repeated, from the first failure on.
+        scratch: a folder that holds a large model in place of memory.
 
     Raises:
         DilocoError: the last failure, or one that no retry can help.
@@ -42,16 +46,16 @@ def download(address: str | Sequence[str], security: Security, timeout_s: float)
         pass
     else:  # a notebook, for example: its event loop cannot be entered again
         with ThreadPoolExecutor(1) as pool:
-            return pool.submit(asyncio.run, _download(search, timeout_s)).result()
-    return asyncio.run(_download(search, timeout_s))
+            return pool.submit(asyncio.run, _download(search, timeout_s, scratch)).result()
+    return asyncio.run(_download(search, timeout_s, scratch))
 
 
-async def _download(search: LeaderSearch, timeout_s: float) -> PublishedModel:
+async def _download(search: LeaderSearch, timeout_s: float, scratch: Path | None) -> PublishedModel:
     backoff, give_up = Backoff(), None
     try:
         while True:
             try:
-                return await _attempt(search)
+                return await _attempt(search, scratch)
             except DilocoError as error:
                 give_up = give_up or time.monotonic() + timeout_s
                 if not error.entry.retry or time.monotonic() >= give_up:
@@ -61,7 +65,7 @@ async def _download(search: LeaderSearch, timeout_s: float) -> PublishedModel:
         await search.transport.aclose()
 
 
-async def _attempt(search: LeaderSearch) -> PublishedModel:
+async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel:
     await search.find()
     supported = ours()
     request = admin_pb2.GetRunRequest(
@@ -77,7 +81,7 @@ async def _attempt(search: LeaderSearch) -> PublishedModel:
             f"run {settings.run_id!r} holds no model yet; wait until the first learner has joined",
         )
     layout = layout_in(settings, tensors_from(run.tensors))
-    cut = await Observer(search, layout, settings, name=_NAME).catch_up()
+    cut = await Observer(search, layout, settings, name=_NAME, scratch=scratch).catch_up()
     try:
         buffers = await download_buffers(search.transport, settings.run_id)
     except DilocoError as error:

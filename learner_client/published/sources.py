@@ -28,7 +28,10 @@ def is_address(text: str) -> bool:
 
 
 def open_published(
-    source: Source, security: Security | None = None, timeout_s: float = TIMEOUT_S
+    source: Source,
+    security: Security | None = None,
+    timeout_s: float = TIMEOUT_S,
+    scratch: Path | None = None,
 ) -> AbstractContextManager[PublishedModel]:
     """Opens the newest consistent cut of a source; see `open_stored` and `download`."""
     if is_url(source):
@@ -36,4 +39,4 @@ def open_published(
     if isinstance(source, os.PathLike) or (isinstance(source, str) and not is_address(source)):
         return open_stored(Path(source))
     security = security or read_environment(os.environ).security()
-    return nullcontext(download(source, security, timeout_s))
+    return nullcontext(download(source, security, timeout_s, scratch))

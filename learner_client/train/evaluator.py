@@ -17,10 +17,12 @@ from decoupled_diloco.values.urls import Url
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.core.leadership import Move
 from learner_client.model.parameters import ModuleParameters
+from learner_client.model.vector_file import values_of
+from learner_client.published.export import upload_model
 from learner_client.sync.observer import Observer, Published
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.export import export_trained, upload_model
+from learner_client.train.export import export_trained
 from learner_client.train.exporter import run_exporter
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
@@ -80,7 +82,7 @@ class Evaluator:
     def measure(self, published: Published) -> EvaluationResult:
         """Evaluates a published copy on held-out data."""
         for fragment, vector in zip(self.layout.fragments, published.vectors, strict=True):
-            self._parameters.write_fragment(fragment, vector)
+            self._parameters.write_fragment(fragment, values_of(vector))
         result = self._evaluate()
         self._measured = published.global_step
         self._first = self._first or result
@@ -179,7 +181,10 @@ async def _run(
         on_move=evaluator.moved,
     )
     newest: Published | None = None
-    copies = _follow(Observer(search, evaluator.layout, evaluator.run, name="evaluator"), stop)
+    observer = Observer(
+        search, evaluator.layout, evaluator.run, name="evaluator", scratch=settings.run_dir
+    )
+    copies = _follow(observer, stop)
     try:
         async for published in copies:
             if newest is None and published.global_step > 0:

@@ -12,6 +12,7 @@ import json
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,10 +22,10 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import storage_errors, write_atomically, write_file
-from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.files import sha256_of
+from learner_client.model.safetensors_io import Entry, iter_file
+from learner_client.published.export import MODEL_FILE, write_files
 from learner_client.train.architecture import CONFIG_FILE, GENERATION_FILE, Architecture
 from learner_client.train.hf_model import HFModel, build_hf_model
 from learner_client.train.hub import read_object
@@ -32,7 +33,6 @@ from learner_client.train.model import Model, ModelConfig, empty_model
 from learner_client.train.tokenizer import Tokenizer, load_tokenizer
 
 FORMAT_VERSION: Final = 1
-MODEL_FILE: Final = "model.safetensors"
 _SECTION: Final = "decoupled_diloco"
 _BUILT_BY_TRANSFORMERS: Final = {"library": "transformers"}
 
@@ -85,14 +85,12 @@ def export_model(
             f"these parameters do not match the model to export: {problem}; "
             "export with the configuration that the run has",
         )
-    tensors = {name: tensor.detach().cpu().contiguous() for name, tensor in state.items()}
-    with storage_errors(directory, "creating"):
-        directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(
-        directory / MODEL_FILE,
-        lambda path: safetensors.torch.save_file(tensors, path, metadata={"format": "pt"}),
-    )
-    dtype = str(next(iter(tensors.values())).dtype).removeprefix("torch.")
+    # One tensor at a time leaves its device, so the host needs no second copy of the model.
+    entries = [
+        Entry(name, tuple(x.shape), x.dtype, partial(_on_host, x)) for name, x in state.items()
+    ]
+    write_files(directory, {MODEL_FILE: iter_file(entries, {"format": "pt"})})
+    dtype = str(entries[0].dtype).removeprefix("torch.")
     section = _section(directory, json.loads(config.to_json()), tokenizer, metadata)
     describe_model(directory, config, tokenizer, dtype=dtype, extra=section)
 
@@ -113,16 +111,8 @@ def export_trained(
     describe_model(directory, model.config, tokenizer, extra=section)
 
 
-def upload_model(directory: Path, url: Url) -> None:
-    """Copies a model's files to object storage, ``config.json`` last.
-
-    Raises:
-        DilocoError: STORAGE_FAILED, or an error of object storage.
-    """
-    with storage_errors(directory, "reading"):
-        files = filter(Path.is_file, directory.iterdir())
-        for path in sorted(files, key=lambda path: path.name == CONFIG_FILE):
-            objects.write(url / path.name, objects.blocks_of(path))
+def _on_host(tensor: Tensor) -> Tensor:
+    return tensor.detach().cpu().contiguous()
 
 
 def _section(

@@ -38,7 +38,7 @@ def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journa
     stop.defer_exit()
     is_done = settings.once or asyncio.run(_wait_for_end(settings, stop))
     try:
-        model = download(settings.address, settings.security(), TIMEOUT_S)
+        model = download(settings.address, settings.security(), TIMEOUT_S, settings.run_dir)
     except DilocoError as error:
         if is_done or is_fatal(error):
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import errno
 import json
 import shutil
@@ -18,11 +19,14 @@ from safetensors.torch import load_file, save, save_file
 from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Share, ranges_of
 from decoupled_diloco.storage import objects, records
+from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.commands.export import command
 from learner_client import Learner, load_published
 from learner_client.published import export, stored
+from synchronizer_server.store.envelope import decode_record, encode_record
 from tests.support.learner.published_kit import StoredRun, bits, synchronizer, tied_model
 
 
@@ -115,6 +119,7 @@ def test_full_disk_keeps_the_earlier_export(run, tmp_path, monkeypatch):
     run.advance(3)
 
     def no_room(_shards):
+        yield b"{"
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(export, "_index", no_room)
@@ -146,6 +151,37 @@ def test_snapshot_exports_its_cut_also_without_a_description_of_its_own(run, tmp
     (snapshot / "manifest.json").unlink()
     with fails(Reason.SNAPSHOT_NOT_FOUND, "not a complete snapshot"):
         run_export(snapshot, tmp_path / "out")
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_snapshot_of_range_files_exports_and_names_a_missing_one(run, tmp_path, scheme):
+    snapshot = tmp_path / "run/snapshots" / str(run.snapshot())
+    with stored.open_stored(snapshot) as model:
+        layout = model.layout
+    (record,) = snapshot.glob("round-*")
+    cut = decode_record(record.read_bytes())
+    for fragment, version in enumerate(cut.record.versions):
+        state = cut.replay(fragment, lambda file: snapshot / file.name)
+        (part,) = ranges_of(layout, fragment, 2)  # Each fragment is smaller than a slab.
+        file = RangeFile(Share(part.shard, 2), fragment, Position.of(version), is_entry=False)
+        (snapshot / file.name).write_bytes(b"".join(encode_checkpoint(file, state)))
+    record.write_bytes(encode_record(dataclasses.replace(cut, logs=(), num_shards=2)))
+    assert exported(f"{scheme}{snapshot}", tmp_path / "out") == bits(run.model.state_dict())
+    (snapshot / file.name).unlink()
+    with fails(Reason.STORE_LOST, file.name):
+        run_export(f"{scheme}{snapshot}", tmp_path / "out")
+
+
+def test_upload_replaces_earlier_shards_only_if_it_has_weights(run, tmp_path):
+    url = Url(f"file://{tmp_path}/up")
+    run_export(tmp_path / "run", url, "--max-shard-size", "1KB")
+    sharded = set(objects.sizes(url))
+    export.write_files(tmp_path / "out", {"config.json": [b"{}"]})
+    export.upload_model(tmp_path / "out", url)
+    assert set(objects.sizes(url)) == {*sharded, "config.json"}
+    run_export(tmp_path / "run", tmp_path / "out")
+    export.upload_model(tmp_path / "out", url)
+    assert set(objects.sizes(url)) == {"model.safetensors", "config.json"}
 
 
 def test_rounds_removed_after_opening_do_not_matter(run, tmp_path):
@@ -237,7 +273,8 @@ def test_model_that_does_not_fit_is_refused_and_unchanged(run, tmp_path, change,
     assert bits(model[:2].state_dict()) == before
 
 
-def test_live_address_matches_the_adopted_model_also_within_an_event_loop(tmp_path):
+def test_live_address_matches_the_adopted_model_also_within_an_event_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("learner_client.model.vector_file.MIN_FILED_BYTES", 0)
     model, other = tied_model(dtype=torch.bfloat16), tied_model(1, torch.bfloat16)
 
     async def load(address):

@@ -16,6 +16,7 @@ from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.chaos.network.proxy import Cut, Proxies, Way
 from learner_client import Learner
+from learner_client.model.vector_file import FiledVector, values_of
 from learner_client.sync import striped_push, striped_watch
 from learner_client.sync.observer import Observer
 from learner_client.sync.push_messages import send
@@ -61,8 +62,8 @@ class Rig:
             return open_channel(link.address, purpose, security)
 
         self.transport = GrpcTransport(fleet.address, opener=opener, connections=connections)
-        search = search_for("", name="observer", transport=lambda: self.transport)
-        self.observer = Observer(search, fleet.layout, fleet.settings)
+        self.search = search_for("", name="observer", transport=lambda: self.transport)
+        self.observer = Observer(self.search, fleet.layout, fleet.settings)
 
     def carried(self, way):
         """Bytes that each bulk connection has carried."""
@@ -93,7 +94,9 @@ class Rig:
 
     def check_held(self, published):
         for fragment, vector in enumerate(published.vectors):
-            assert np.array_equal(vector.numpy(), self.fleet.engine.updates.published(fragment))
+            assert np.array_equal(
+                values_of(vector).numpy(), self.fleet.engine.updates.published(fragment)
+            )
 
 
 @contextlib.asynccontextmanager
@@ -142,6 +145,21 @@ async def test_a_long_link_stripes_the_seed_a_push_and_ordered_updates():
             rig.check_held(await anext(copies))
         assert min(rig.carried("up")) > STRIPE_CHUNK_BYTES
         assert sum(rig.carried("down")) < 1.01 * 3 * PAYLOAD_BYTES
+
+
+@pytest.mark.asyncio
+async def test_an_observer_applies_updates_to_copies_in_a_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("learner_client.model.vector_file.MIN_FILED_BYTES", 0)
+    async with seeded() as rig:
+        observer = Observer(rig.search, rig.fleet.layout, rig.fleet.settings, scratch=tmp_path)
+        rig.check_held(first := await observer.catch_up())
+        before = [values_of(x) for x in first.vectors]
+        header, payload = await rig.pulled()
+        await rig.send(header, payload)
+        await rig.check_merged(header)
+        rig.check_held(second := await observer.catch_up())
+    assert all(isinstance(x, FiledVector) for x in second.vectors)
+    assert all(map(torch.equal, before, map(values_of, first.vectors)))
 
 
 @pytest.mark.asyncio
