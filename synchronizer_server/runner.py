@@ -89,3 +89,10 @@ class InlineRunner:
 
     def close(self) -> None:
         """Does nothing, because no job is ever pending."""
+
+
+def completed(result: T) -> asyncio.Future[T]:
+    """Returns a future of the running loop that has its result already."""
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    future.set_result(result)
+    return future

@@ -304,7 +304,7 @@ class _Stage:
 
 
 def _shift(newest: _Kept, base: FragmentState) -> Vector:
-    """Returns the shift of a push on an older base, as `Committer.shift_from` computes it."""
+    """Returns the shift of a push on an older base, as `shift_to` computes it."""
     update = newest.update
     if update is not None and update.base is not None and base.is_version(update.base):
         return update.vector()

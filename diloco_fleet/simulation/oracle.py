@@ -406,7 +406,7 @@ class Oracle:
         """Returns the newest published copy minus the learner's copy, and the steps behind it."""
         staged = engine.pending_pushes.find(key)
         assert staged is not None, f"{key} is accepted and was never opened"
-        if engine.shards is not None:
+        if engine.fragments.addresses:
             decoded = self._decode(staged.encoding)
         else:
             decoded = None if staged.vector is None else Sum(staged.vector.vector).dense()

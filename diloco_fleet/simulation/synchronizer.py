@@ -107,8 +107,8 @@ class SimulatedSynchronizer(Machine):
         """Whether its shards run and serve it, if it has any."""
         if not self.shards:
             return True
-        if self.engine is not None and self.engine.shards is not None:
-            is_served = self.engine.shards.group is not None
+        if self.engine is not None:
+            is_served = self.engine.fragments.is_serving
         else:
             is_served = bool(self._peers) and not self.why_not_ready
         return is_served and all(x.is_running for x in self.shards)

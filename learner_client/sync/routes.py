@@ -147,7 +147,14 @@ class Routes:
         while True:
             try:
                 calls = direct or self._leader
-                response = await send(calls, header, part.payload, offset, upload=upload)
+                response = await send(
+                    calls,
+                    header,
+                    part.payload,
+                    offset,
+                    may_stripe=direct is not None,
+                    upload=upload,
+                )
             except DilocoError as error:
                 if direct is not None:
                     self._doubt(part.address)
@@ -216,25 +223,32 @@ class Routes:
         while True:
             if (direct := await self._reach(address)) is not None:
                 try:
-                    return await self._receive(direct, part, request, PATIENCE_S)
+                    stream = striped_watch.watch(direct, request, 4 * part.num_elements)
+                    return await self._receive(stream, part, request, PATIENCE_S)
                 except DilocoError as error:
                     if error.reason is Reason.STALE_BASE:
                         raise
+                    if striped_watch.is_stripe_lost(error):
+                        continue  # The extra connections now rest, and the main one still works.
                     self._doubt(address)
             try:
-                return await self._receive(self._leader, part, request, None)
+                return await self._receive(self._leader.watch(request), part, request, None)
             except DilocoError as error:
                 if error.reason not in _PASSING:
                     raise
             await asyncio.sleep(RETRY_S)
 
     async def _receive(
-        self, calls: Transport, part: Range, request: pb.WatchRequest, patience_s: float | None
+        self,
+        stream: AsyncGenerator[pb.WatchResponse, None],
+        part: Range,
+        request: pb.WatchRequest,
+        patience_s: float | None,
     ) -> RangeUpdate:
         update, loop = RangeUpdate(part), asyncio.get_running_loop()
         try:
             async with (
-                aclosing(calls.watch(request)) as responses,
+                aclosing(stream) as responses,
                 asyncio.timeout(patience_s) as limit,
             ):
                 async for response in responses:

@@ -135,6 +135,7 @@ class _StripedPush:
                 incarnation=main.incarnation,
                 global_step=main.global_step,
                 fragment=main.fragment,
+                shard=main.shard,
                 transfer_id=main.transfer_id,
             )
         )

@@ -58,7 +58,9 @@ class _StripedWatch:
         self, transport: Transport, largest_bytes: int
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         pool, request = extra_connections(transport), self._request
-        extras = [] if pool is None else await pool.choose(largest_bytes, asks_again=True)
+        # A range is fetched in every round, which must not cost another round trip each time.
+        asks_again = not request.HasField("range")
+        extras = [] if pool is None else await pool.choose(largest_bytes, asks_again=asks_again)
         if extras:
             request.transfer_id = secrets.randbits(64) | 1
             request.num_stripes = sum(not extra.rest_left_s for extra in extras)

@@ -1,38 +1,25 @@
-"""Merges, persists and publishes rounds, using the tensor and store runners."""
+"""Writes the records of merged rounds, and publishes them."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.kernels import Floats, Vector
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.fragments.merger import Merged, Merger, difference
+from synchronizer_server.fragments.merger import Merged, Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RoundStore
 from synchronizer_server.store.logs import Cut
 
-logger = logging.getLogger(__name__)
-
-_MIN_AHEAD_BYTES: Final = 1 << 20
-"""A smaller gradient is written in less time than the extra sync of a write ahead takes."""
-
 RecordMaker = Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]
 """(global step, version vector after it, round) -> its record."""
-
-MakeShift = Callable[[], Vector | None]
-"""Returns the shift for `Merger.add`, whatever is published later. Call it off the event loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +44,7 @@ class Persisted:
 
 @dataclass(slots=True)
 class Committer:
-    """Takes a round from its complete sum to its published update.
+    """Takes a round from its merged result to its published update.
 
     Attributes:
         store: durable records and fragments.
@@ -84,7 +71,6 @@ class Committer:
     cut: Cut | None = None
     _merger: Merger | None = None
     _merged: dict[int, Merged] = field(default_factory=dict)
-    _targets: dict[int, dict[Version, Floats]] = field(default_factory=dict)
     _seed: dict[int, FragmentState] = field(default_factory=dict)
 
     @property
@@ -102,72 +88,9 @@ class Committer:
         """Sets the merger, once the layout is known."""
         self._merger = merger
 
-    def shift_from(self, fragment: int, base: Version) -> MakeShift:
-        """Returns a builder of the shift for a push whose base is an older, retained version."""
-        newest, published = self.updates.newest_update(fragment), self.updates.published(fragment)
-        assert newest is not None, "the fragment has an older version"
-        if newest.base is not None and newest.base.digest == base.digest:
-            return newest.vector
-
-        def rebuild() -> Vector | None:
-            try:
-                return difference(published, self.store.state_at(fragment, base).published)
-            except DilocoError as error:
-                # The push is accepted, and this process may hold the only intact copy of the run.
-                logger.error("a push is merged without being rebased: %s", error)
-                return None
-
-        return rebuild
-
-    async def prepare_roll_back(self, fragment: int, target: Version) -> None:
-        """Reads a retained version, so that `roll_back` does not depend on its files.
-
-        Raises:
-            DilocoError: as `RoundStore.state_at`.
-        """
-        copy = await self._older_copy(fragment, target)
-        self._targets.setdefault(fragment, {})[target] = copy
-
-    def cancel_roll_back(self, fragment: int) -> None:
-        """Frees what `prepare_roll_back` has read."""
-        self._targets.pop(fragment, None)
-
-    async def _older_copy(self, fragment: int, version: Version) -> Floats:
-        """Rebuilds the published copy of a retained version. Raises as `RoundStore.state_at`."""
-        state = await self.tensors_runner.submit(lambda: self.store.state_at(fragment, version))
-        return state.published
-
-    async def merge(
-        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
-    ) -> Merged:
-        """Computes a round's outer step; see `Merger.merge`."""
-        base, state = self.updates.version(fragment), self.updates.state(fragment)
-        write_ahead = partial(self._write_ahead, fragment)
-        return await self.tensors_runner.submit(
-            lambda: self.merger.merge(
-                global_step,
-                fragment,
-                base,
-                state,
-                chosen=chosen,
-                compress=compress,
-                gradient=self.merger.take_sum(global_step, damping),
-                on_gradient=write_ahead,
-            )
-        )
-
-    def _write_ahead(self, fragment: int, entry: LogEntry) -> None:
-        """Lets the store write a large gradient during the outer step. Runs in the tensor job."""
-        if len(entry.step.gradient) >= _MIN_AHEAD_BYTES:
-            self.store.write_ahead(fragment, entry)
-
-    async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
-        """Computes a round whose result is the content of a retained version."""
-        prepared = self._targets.pop(fragment, {}).get(target)
-        copy = await self._older_copy(fragment, target) if prepared is None else prepared
-        return await self.tensors_runner.submit(
-            lambda: self.merger.roll_back(global_step, fragment, copy)
-        )
+    def num_elements(self, fragment: int) -> int:
+        """Returns the length of a fragment. Raises as `merger`."""
+        return self.merger.num_elements(fragment)
 
     def hold(self, global_step: int, merged: Merged) -> None:
         """Keeps the result of a round for `persist` and `publish`."""
@@ -203,16 +126,6 @@ class Committer:
 
         self.cut = await self.store_runner.submit(commit)
         return Persisted(cut=self.cut, fragments=states, entries=entries)
-
-    async def flush(self) -> None:
-        """Syncs the newest record to disk, for when no standby has acknowledged it.
-
-        A failure is only logged: the record is written, and survives a crash of the process.
-        """
-        try:
-            await self.store_runner.submit(self.store.flush)
-        except DilocoError as error:
-            logger.warning("the newest rounds would not survive a power cut: %s", error)
 
     def publish(self, summary: RoundSummary) -> None:
         """Publishes a persisted round to the watchers."""

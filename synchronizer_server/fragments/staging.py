@@ -27,7 +27,7 @@ def most_pushes(overlap: int) -> int:
 
 
 async def read_header(
-    limits: StreamLimits, requests: AsyncIterator[pb.PushRequest], *, takes_stripes: bool = False
+    limits: StreamLimits, requests: AsyncIterator[pb.PushRequest]
 ) -> tuple[PushKey, pb.PushHeader]:
     """Reads and validates the first message of a push.
 
@@ -44,7 +44,7 @@ async def read_header(
     )
     if header.group != 0:
         raise malformed(f"a push to unknown group {header.group}")
-    is_stripe = takes_stripes and header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
+    is_stripe = header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
     if not is_stripe and header.kind not in _KINDS:
         raise malformed(f"a push of unknown kind {header.kind}")
     return key, header

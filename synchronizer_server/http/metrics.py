@@ -351,7 +351,7 @@ def _put_engine(sheet: Sheet, engine: Engine) -> None:
     )
     sheet.put("diloco_sync_interval", engine.deps.settings.sync_interval)
     sheet.put("diloco_owners", sum(x.connected for x in shard_statuses(engine.deps.shards)))
-    sheet.put("diloco_sums_lost_total", engine.shards.num_sums_lost if engine.shards else 0)
+    sheet.put("diloco_sums_lost_total", engine.fragments.num_sums_lost)
     sheet.put("diloco_inflight_bytes", engine.pending_pushes.staged_bytes)
     sheet.put("diloco_inflight_limit_bytes", engine.deps.max_staged_bytes)
     sheet.put("diloco_store_up", timings.store_failure is None)

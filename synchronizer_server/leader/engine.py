@@ -21,21 +21,27 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.pushes import SUM_LOST
+from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health import HealthMonitor
+from synchronizer_server.leader.local_fragments import LocalFragments
 from synchronizer_server.leader.recovery import RecoveryRelay
 from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
-from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.leader.sharded_fragments import ShardedFragments
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
-from synchronizer_server.rpc.stripes import MergedPush, Rendezvous, WatchStripes
+from synchronizer_server.rpc.stripes import (
+    StripedPushes,
+    StripedWatches,
+)
 from synchronizer_server.stats.timings import Baseline, Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -62,17 +68,28 @@ class Engine:
         self.limits = StreamLimits(deps.refusals)
         self.limits.num_learners = deps.core.state.roster.num_around
         self.outflow = Outflow()
-        self.striped_pushes: Rendezvous[MergedPush] = Rendezvous()
-        self.striped_watches: Rendezvous[WatchStripes] = Rendezvous()
+        self.striped_pushes = StripedPushes()
+        self.striped_watches = StripedWatches()
         self.roll_backs = RollBacks()
         self.totals = Totals()
         self.timings = Timings(Baseline.of(deps.core.state))
-        shards = deps.shards
-        self.shards = None if shards is None else ShardCoordinator(deps, shards, self.handle)
-        self.rounds = RoundWork(deps, self.totals, self.timings, self.shards, self.handle)
+        codecs = AutoCodecs(deps.core.state, deps.committer.num_elements)
+        self.fragments: Fragments = (
+            LocalFragments(deps, self.handle, self.spawn)
+            if deps.shards is None
+            else ShardedFragments(deps, deps.shards, codecs, self.handle, self.spawn)
+        )
+        self.rounds = RoundWork(
+            deps,
+            self.fragments,
+            codecs,
+            totals=self.totals,
+            timings=self.timings,
+            handle=self.handle,
+        )
         self.relays = RecoveryRelay(self.send_to, deps.journal)
         self.snapshots = SnapshotCoordinator(
-            deps, self.shards, handle=self.handle, send_all=self._send_all, spawn=self.spawn
+            deps, self.fragments, handle=self.handle, send_all=self._send_all, spawn=self.spawn
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.health = HealthMonitor(deps, self.handle)
@@ -178,8 +195,7 @@ class Engine:
         for stream in list(self.streams.values()):
             stream.close(self.close_error)
         self.relays.close_all(self.close_error)
-        if self.shards is not None:
-            self.shards.close()
+        self.fragments.close()
         left = set(self._tasks)
         for _ in range(_CLOSE_TRIES):
             for task in left:
@@ -218,13 +234,13 @@ class Engine:
             case fx.AnswerPush():
                 self._answer(effect)
             case fx.MergeRound():
-                self.spawn(self.rounds.merge(effect, self.shards.group if self.shards else None))
+                self.spawn(self.rounds.merge(effect))
             case fx.PersistRound():
                 self.spawn(self.rounds.persist(effect))
             case fx.PublishRound():
                 self._publish(effect)
             case fx.RollBackFailed():
-                self.deps.committer.cancel_roll_back(effect.fragment)
+                self.fragments.cancel_roll_back(effect.fragment)
                 self.roll_backs.failed(
                     effect.fragment, DilocoError(Reason.STALE_BASE, effect.message)
                 )
@@ -328,8 +344,8 @@ class Engine:
             term=self.core.state.term, global_step=effect.global_step, fragment=effect.fragment
         )
         pull.report_preparing_after_seconds = self.deps.settings.push_floor_s / 4
-        if self.shards is not None:
-            pull.shard_addresses.extend(self.shards.on_pull(effect.global_step))
+        self.fragments.on_pull(effect.global_step)
+        pull.shard_addresses.extend(self.fragments.addresses)
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
         pull.skips_zstd = self.rounds.codecs.skips_zstd(effect.learner_id, pull.codec)
         pull.chunk_bytes = self.rounds.codecs.chunk_bytes(effect.learner_id)
@@ -372,8 +388,7 @@ class Engine:
             self.totals.record_rejection(effect.outcome, str(effect.reason))
         transfer = self.pending_pushes.drop(effect.key)
         if transfer is not None:
-            if self.shards is not None:
-                self.shards.forget(transfer)
+            self.fragments.forget(transfer)
             transfer.settle(
                 pb.PushResponse(
                     outcome=OUTCOMES[effect.outcome],
@@ -400,35 +415,10 @@ class Engine:
         if self.deps.tape is not None and encoding.codec != self.deps.settings.codec_up:
             self.deps.tape.encoded(key.global_step, key.learner_id, encoding.codec)
         answer = pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED, clock=self.clock_message())
-        if self.shards is not None:
-            self.shards.add(transfer, effect.weight, base, age)
-            outcome = self.shards.outcome(key.global_step)
-            assert outcome is not None, "the round has pulled"
-            lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
-            outcome.add_done_callback(lambda is_logged: count() if is_logged.result() else lost())
-            transfer.settle(answer)
-            return
-        shift = None if base is None else self.deps.committer.shift_from(key.fragment, base)
-        count()
-        vector = transfer.vector
-        assert vector is not None, "staged means decoded"
-        add = partial(self.merger.add, momentum=self.updates.state(key.fragment).momentum)
-        done = self.deps.tensors_runner.submit(
-            lambda: add(
-                key.global_step,
-                key.fragment,
-                vector,
-                effect.weight,
-                shift=shift() if shift else None,
-                age=age,
-            )
-        )
-
-        async def finish() -> None:
-            await done
-            transfer.settle(answer)
-
-        self.spawn(finish())
+        lost = partial(self.totals.record_rejection, SUM_LOST.outcome, str(SUM_LOST.reason))
+        is_kept = self.fragments.is_kept(key.global_step)
+        is_kept.add_done_callback(lambda done: count() if done.result() else lost())
+        self.fragments.add(transfer, answer, weight=effect.weight, base=base, age=age)
 
     # -- logging and completion--------------------------------------------------------------------
 

@@ -284,8 +284,7 @@ class JoinHandler:
             **describe_frozen(frozen),
             "layout": layout_description(layout),
         }
-        if engine.shards is not None:
-            engine.shards.connected()  # no learner can upload the initial weights without them
+        engine.fragments.check_serving()  # or no learner could upload the initial weights
         store_runner = engine.deps.committer.store_runner
         await store_runner.submit(lambda: self._check_capacity(layout, engine.deps.settings))
         await store_runner.submit(lambda: self._store.open_run(description))
@@ -295,8 +294,7 @@ class JoinHandler:
         settings = engine.deps.settings.resolved(layout.strategy)
         engine.deps.settings = engine.core.state.settings = settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
-        if engine.shards is not None:
-            engine.shards.begin(description, layout)
+        engine.fragments.begin(description, layout)
         engine.core.fix_layout(layout.num_fragments)
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",
@@ -384,7 +382,7 @@ class JoinHandler:
             origin=self.origin,
             accepts_warnings=True,
             wants_trace=engine.deps.tape is not None,
-            shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
+            shard_addresses=engine.fragments.addresses,
         )
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:

@@ -134,10 +134,7 @@ class OperatorHandler:
             # Damaged files must fail this request, and not the round that carries it out.
             target = engine.core.state.lineage.before(fragment)
             assert target is not None, "there is something to roll back"
-            if engine.shards is None:
-                await engine.deps.committer.prepare_roll_back(fragment, target)
-            else:
-                await engine.shards.connected().check(fragment, target)
+            await engine.fragments.prepare_roll_back(fragment, target)
         refusal = engine.core.roll_back_refusal(fragment)
         if refusal is not None:
             raise DilocoError(*refusal)

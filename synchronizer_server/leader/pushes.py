@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing, contextmanager
-from functools import partial
+from contextlib import contextmanager
 from typing import Any
 
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
-from synchronizer_server.fragments.merger import Staged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
     check_encoding,
@@ -30,14 +27,6 @@ from synchronizer_server.fragments.staging import (
 )
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.shard_pushes import (
-    check_ranges,
-    cut_payload,
-    store_seed,
-    validate_ranges,
-)
-from synchronizer_server.rpc.stripes import MergedPush
 
 
 async def handle_push(
@@ -46,55 +35,11 @@ async def handle_push(
     """Handles the chunks that follow a push's header, and returns the push's outcome."""
     if header.kind == pb.PUSH_KIND_SEED:
         return await _push_seed(engine, key, header, requests)
-    outcome = None if engine.shards is None else engine.shards.outcome(key.global_step)
+    is_kept = engine.fragments.is_kept(key.global_step)
     response = await _push_outer_gradient(engine, key, header, requests)
-    return response if outcome is None else await _await_log(response, outcome)
-
-
-async def handle_stripe(
-    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
-) -> pb.PushResponse:
-    """Passes a stripe's chunks to its push. They are not read before that has staging room.
-
-    Raises:
-        DilocoError: FENCED or UNKNOWN_LEARNER.
-    """
-    require_current(engine, key.learner_id, key.incarnation)
-    limit_s = engine.deps.settings.push_timeout_s
-    merged = await engine.striped_pushes.find((key, header.transfer_id), limit_s)
-    if merged is not None and await merged.add(requests):
-        return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED)
-    return pb.PushResponse(
-        outcome=pb.PUSH_OUTCOME_DROPPED,
-        reason=str(Reason.NOT_ASKED),
-        message="the push of this stripe is not being received; send the chunks on its main stream",
-    )
-
-
-@contextmanager
-def _with_stripes(
-    engine: Engine,
-    key: PushKey,
-    header: pb.PushHeader,
-    stager: Stager,
-    requests: AsyncIterator[pb.PushRequest],
-) -> Iterator[tuple[AsyncIterator[pb.PushRequest], bool]]:
-    """Provides the messages of all streams of a push, and whether they may come in any order."""
-    # A single stream that resumes a striped push fills the gaps, and may then end early too.
-    if not header.transfer_id and stager.num_received == stager.num_bytes:
-        yield requests, False
-        return
-    with (
-        closing(MergedPush(requests, lambda: stager.is_whole)) as merged,
-        engine.striped_pushes.offer((key, header.transfer_id or merged), merged),
-    ):
-        yield merged, True
-
-
-async def _await_log(response: pb.PushResponse, is_logged: asyncio.Future[bool]) -> pb.PushResponse:
-    """Delays an acceptance until the shards have logged its round: a learner cannot undo one."""
+    # A learner cannot undo an acceptance, so that waits until the round's sum is safe.
     is_accepted = response.outcome == pb.PUSH_OUTCOME_ACCEPTED
-    if not is_accepted or await asyncio.shield(is_logged):
+    if not is_accepted or await asyncio.shield(is_kept):
         return response
     return pb.PushResponse(
         outcome=pb.PUSH_OUTCOME_DROPPED,
@@ -189,7 +134,8 @@ async def _stage(
     stager, began = transfer.stager, engine.deps.clock()
     num_before = stager.num_received
     try:
-        with _with_stripes(engine, transfer.key, header, stager, requests) as (chunks, is_striped):
+        streams = engine.striped_pushes.receiving(transfer.key, header, stager, requests)
+        with streams as (chunks, is_striped):
             is_newest = await receive(transfer, chunks, progressed, in_any_order=is_striped)
     finally:  # abandoned pushes are measured too, since they reveal a link that became slow
         num_bytes, seconds = stager.num_received - num_before, engine.deps.clock() - began
@@ -198,13 +144,15 @@ async def _stage(
         return True
     if not is_newest or transfer.stager.num_bytes < transfer.encoding.payload_bytes:
         return False
-    await _validate(engine, transfer, transfer.stager.finish())
+    payload = transfer.stager.finish()
+    with _validating(engine, transfer):
+        await engine.fragments.stage(transfer, payload)
     return True
 
 
 async def _stage_at_shards(engine: Engine, transfer: PendingPush, header: pb.PushHeader) -> None:
     """Lets the shards receive the ranges of a push. That goes on if this stream breaks."""
-    check_ranges(engine, header, engine.deps.settings.codec_up)
+    engine.fragments.ranges.check(header, engine.deps.settings.codec_up)
     if transfer.room is None:
         transfer.num_holders = len(header.ranges)
     await _wait_for_room(engine, transfer)
@@ -219,28 +167,10 @@ async def _stage_at_shards(engine: Engine, transfer: PendingPush, header: pb.Pus
             _hold(engine, transfer, ev.WAIT_FOR_VALIDATION)
 
     async def validate() -> None:
-        if await validate_ranges(engine, transfer, header.ranges, progressed):
+        if await engine.fragments.ranges.validate(transfer, header.ranges, progressed):
             engine.rounds.codecs.observe(key.learner_id, num_bytes, engine.deps.clock() - began)
 
     engine.spawn(validate())
-
-
-async def _validate(engine: Engine, transfer: PendingPush, payload: memoryview) -> None:
-    """Checks a whole payload, and notifies the core. Raises DilocoError if it is invalid."""
-    codec, fragment = transfer.encoding.codec, transfer.key.fragment
-    if engine.shards is not None:
-        with _validating(engine, transfer):
-            encodings, payloads = await cut_payload(engine, fragment, codec, payload)
-        engine.spawn(validate_ranges(engine, transfer, encodings, lambda _: None, payloads))
-        return
-    with _validating(engine, transfer):
-        decoded: tuple[Staged, float] = await engine.deps.tensors_runner.submit(
-            lambda: engine.merger.decode(codec, payload, fragment)
-        )
-    # If the push was answered during decoding, its key may already belong to a later push.
-    if not transfer.answer.done():
-        transfer.vector, norm = decoded
-        engine.handle(ev.PushStaged(key=transfer.key, norm=norm))
 
 
 async def _wait_for_room(engine: Engine, transfer: PendingPush) -> None:
@@ -296,7 +226,7 @@ async def _push_seed(
     if refusal is not None:
         return _seed_answer(engine, refusal, "this learner was not asked for the initial weights")
     try:
-        state = await _receive_seed(engine, key._replace(global_step=0), header, requests)
+        await _receive_seed(engine, key._replace(global_step=0), header, requests)
     except DilocoError as error:
         if error.reason in (Reason.OUT_OF_MEMORY_BUDGET, Reason.UNAVAILABLE):
             raise
@@ -304,8 +234,6 @@ async def _push_seed(
     refusal = engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment)
     if refusal is not None:
         return _seed_answer(engine, refusal, "another learner is now uploading the initial weights")
-    if state is not None:
-        engine.deps.committer.stage_seed(key.fragment, state)
     engine.handle(
         ev.SeedStaged(learner_id=key.learner_id, incarnation=key.incarnation, fragment=key.fragment)
     )
@@ -314,26 +242,20 @@ async def _push_seed(
 
 async def _receive_seed(
     engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
-) -> FragmentState | None:
-    """Returns the state of a fragment of the seed, or None if the shards have stored it.
+) -> None:
+    """Receives and stages a fragment of the seed.
 
     Raises:
         DilocoError: the payload is invalid or stalls.
     """
     if header.ranges:
-        check_ranges(engine, header, FULL_CODEC)
-        await store_seed(engine, key, header.ranges)
-        return None
+        engine.fragments.ranges.check(header, FULL_CODEC)
+        await engine.fragments.ranges.store_seed(key, header.ranges)
+        return
     stager = _seed_stager(engine, key, header.encoding)
     with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
         payload = await _seed_payload(engine, key, header, stager, requests)
-        if engine.shards is not None:
-            await store_seed(
-                engine, key, *await cut_payload(engine, key.fragment, FULL_CODEC, payload)
-            )
-            return None
-        decode = partial(engine.merger.decode_seed, payload, key.fragment)
-        return FragmentState.seeded(await engine.deps.tensors_runner.submit(decode))
+        await engine.fragments.stage_seed(key, payload)
 
 
 async def _seed_payload(
@@ -343,7 +265,7 @@ async def _seed_payload(
     stager: Stager,
     requests: AsyncIterator[pb.PushRequest],
 ) -> memoryview:
-    with _with_stripes(engine, key, header, stager, requests) as (chunks, is_striped):
+    with engine.striped_pushes.receiving(key, header, stager, requests) as (chunks, is_striped):
         iterator, limit_s = aiter(chunks), engine.deps.settings.push_timeout_s
         while (request := await read_within(iterator, limit_s)) is not None:
             chunk = chunk_of(request)

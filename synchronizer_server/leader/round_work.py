@@ -17,8 +17,7 @@ from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.shards import ShardCoordinator
-from synchronizer_server.shards.group import Group
+from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -33,42 +32,39 @@ class RoundWork:
 
     Args:
         deps: the engine's components.
+        fragments: merges and commits.
+        codecs: chooses the codecs of pushes and updates.
         totals: counts published rounds.
         timings: records durations and store failures.
-        shards: runs rounds on the shards; None without any.
         handle: feeds an event to the core.
-
-    Attributes:
-        codecs: chooses the codecs of pushes and updates.
     """
 
     def __init__(
         self,
         deps: Dependencies,
+        fragments: Fragments,
+        codecs: AutoCodecs,
+        *,
         totals: Totals,
         timings: Timings,
-        shards: ShardCoordinator | None,
         handle: Callable[[ev.Event], object],
     ) -> None:
         self._deps = deps
         self._totals = totals
         self._timings = timings
-        self._shards = shards
+        self._fragments = fragments
         self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
-        self.codecs = AutoCodecs(deps.core.state, self._num_elements)
+        self.codecs = codecs
 
-    def _num_elements(self, fragment: int) -> int:
-        return self._deps.committer.merger.num_elements(fragment)
-
-    async def merge(self, effect: fx.MergeRound, group: Group | None) -> None:
-        """Computes the result of a full round. ``group`` is the shards that hold its sum."""
+    async def merge(self, effect: fx.MergeRound) -> None:
+        """Computes the result of a full round."""
         committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
         self._timings.record_grace(self._deps.core.state.round(step))
         began = self._deps.clock()
         if target is not None:
-            merged = await (self._shards or committer).roll_back(step, effect.fragment, target)
-        elif (stepped := await self._step(effect, group)) is not None:
+            merged = await self._fragments.roll_back(step, effect.fragment, target)
+        elif (stepped := await self._step(effect)) is not None:
             merged = stepped
         else:
             return  # the core was notified and collects the pushes again
@@ -76,16 +72,12 @@ class RoundWork:
         self._timings.merge.observe(self._deps.clock() - began)
         self._handle(ev.RoundMerged(global_step=step, version=merged.update.result))
 
-    async def _step(self, effect: fx.MergeRound, group: Group | None) -> Merged | None:
+    async def _step(self, effect: fx.MergeRound) -> Merged | None:
         step, chosen = effect.global_step, self.codecs.down(effect.fragment)
         if chosen and self._deps.tape is not None:
             self._deps.tape.encoded(step, None, chosen)
         compress, damping = self.codecs.compresses(chosen), self._damping(step)
-        if self._shards is not None:
-            return await self._shards.merge(
-                group, effect, chosen, compress=compress, damping=damping
-            )
-        return await self._deps.committer.merge(
+        return await self._fragments.merge(
             step, effect.fragment, chosen, compress=compress, damping=damping
         )
 
@@ -94,7 +86,7 @@ class RoundWork:
         round_ = self._deps.core.state.round(global_step)
         if round_ is None or round_.damping == 1:
             return 1.0
-        if self._shards is None or self._shards.shards.can_damp:
+        if self._fragments.can_damp:
             self._deps.journal.write("damped", global_step=global_step, factor=round_.damping)
             action = f"its outer gradient is scaled by {round_.damping:.2f}"
         else:
@@ -136,12 +128,9 @@ class RoundWork:
 
     async def _replicate(self, persisted: Persisted) -> None:
         """Waits until a persisted record may be published."""
-        if self._deps.replicas is not None:
-            acked = await self._deps.replicas.publishable(persisted)
-            if not acked:
-                await self._deps.committer.flush()
-        if self._shards is not None:
-            await self._shards.commit(persisted.record)
+        replicas = self._deps.replicas
+        lacks_standby = replicas is not None and not await replicas.publishable(persisted)
+        await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)
 
     def _should_fail_over(self, error: DilocoError) -> bool:
         """Whether the store was removed and a standby can take over.

@@ -1,6 +1,6 @@
 """Gets the ranges of a push to the shards, and their verdict back to the core.
 
-A current learner sends each range itself, to its shard or through `relay_range`. A learner of
+A current learner sends each range itself, to its shard or through the leader. A learner of
 release 0.1.0 sends the whole payload, which is cut here.
 """
 
@@ -25,92 +25,175 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import check_encoding, most_pushes
-from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.fragments.staging import check_encoding
+from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.shards.group import Group, Prepared, RangedPush
-from synchronizer_server.shards.links import Link
+from synchronizer_server.shards.links import ShardLink
 from synchronizer_server.shards.transfer import response_of
 
 Parts = tuple[Sequence[types_pb2.Encoding], Sequence[Payload]]
 """The encodings and the payloads of a push's ranges."""
 
 
-def coordinator_of(engine: Engine) -> ShardCoordinator:
-    """Returns the engine's shards. Raises DilocoError MALFORMED if it has none."""
-    if engine.shards is None:
-        raise malformed("a range was sent to a synchronizer without shards")
-    return engine.shards
-
-
-def link_to(engine: Engine, shard: int) -> Link:
-    """Returns the link to the shard that a learner names. Raises MALFORMED or UNAVAILABLE."""
-    links = coordinator_of(engine).connected().links
-    if shard >= len(links):
-        raise malformed(f"a range of shard {shard}; there are {len(links)} shards")
-    return links[shard]
-
-
-def check_ranges(engine: Engine, header: pb.PushHeader, codec_name: str) -> None:
-    """Validates the encodings of a push's ranges. Raises as `check_encoding`."""
-    ranges, whole = coordinator_of(engine).connected().ranges(header.fragment), header.encoding
-    if len(header.ranges) != len(ranges):
-        raise malformed(f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}")
-    for part, encoding in zip(ranges, header.ranges, strict=True):
-        check_encoding(encoding, codec_name, header.fragment, part.num_elements)
-    num_bytes = sum(x.payload_bytes for x in header.ranges)
-    if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
-        raise malformed("the ranges of a push do not add up to its encoding")
-
-
-# -- outer gradients ------------------------------------------------------------------------------
-
-
-async def validate_ranges(
-    engine: Engine,
-    transfer: PendingPush,
-    encodings: Sequence[types_pb2.Encoding],
-    on_progress: Callable[[int], None],
-    payloads: Sequence[Payload] = (),
-) -> bool:
-    """Has the shards receive and validate a push, and notifies the core of the result.
+class ShardPushes:
+    """The pushes that a leader's shards receive during one term.
 
     Args:
-        engine: the leader's engine.
-        transfer: the push.
-        encodings: the encoding of each range.
-        on_progress: called with the bytes that have arrived.
-        payloads: the payload of each range, if the leader is to send them.
+        deps: the engine's components.
+        connected: returns the connection to the shards, or raises UNAVAILABLE.
+        handle: feeds an event to the core.
 
-    Returns:
-        Whether this call found the push valid.
+    Attributes:
+        expected: the pushes that have been announced to the shards.
     """
-    shards, key = coordinator_of(engine), transfer.key
-    if transfer.answer.done() or transfer in shards.pushes:
-        return False
-    try:
-        group = shards.connected()
-        push = shards.pushes[transfer] = group.expect(key, encodings, on_progress)
-        await _arrive(group, key, push, (encodings, payloads))
-        norm = engine.merger.check(engine.merger.norms(key.fragment, np.frombuffer(push.squares)))
-    except DilocoError as error:
-        is_refused = error.reason is not Reason.UNAVAILABLE
-        event: ev.Event = ev.PushFailed(
-            key=key, reason=error.reason, message=error.message, refused=is_refused
-        )
-    else:
-        event = ev.PushStaged(key=key, norm=norm)
-    # If the push was answered meanwhile, its key may already belong to a later push.
-    if not transfer.answer.done():
-        engine.handle(event)
-    return isinstance(event, ev.PushStaged)
+
+    def __init__(
+        self,
+        deps: Dependencies,
+        connected: Callable[[], Group],
+        handle: Callable[[ev.Event], object],
+    ) -> None:
+        self._deps, self._connected, self._handle = deps, connected, handle
+        self.expected: dict[PendingPush, RangedPush] = {}
+
+    def link_to(self, shard: int) -> ShardLink:
+        """Returns the link to the shard that a learner names. Raises MALFORMED or UNAVAILABLE."""
+        links = self._connected().links
+        if shard >= len(links):
+            raise malformed(f"a range of shard {shard}; there are {len(links)} shards")
+        return links[shard]
+
+    def check(self, header: pb.PushHeader, codec_name: str) -> None:
+        """Validates the encodings of a push's ranges. Raises as `check_encoding`."""
+        ranges, whole = self._connected().ranges(header.fragment), header.encoding
+        if len(header.ranges) != len(ranges):
+            raise malformed(
+                f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}"
+            )
+        for part, encoding in zip(ranges, header.ranges, strict=True):
+            check_encoding(encoding, codec_name, header.fragment, part.num_elements)
+        num_bytes = sum(x.payload_bytes for x in header.ranges)
+        if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
+            raise malformed("the ranges of a push do not add up to its encoding")
+
+    async def validate(
+        self,
+        transfer: PendingPush,
+        encodings: Sequence[types_pb2.Encoding],
+        on_progress: Callable[[int], None],
+        payloads: Sequence[Payload] = (),
+    ) -> bool:
+        """Has the shards receive and validate a push, and notifies the core of the result.
+
+        Args:
+            transfer: the push.
+            encodings: the encoding of each range.
+            on_progress: called with the bytes that have arrived.
+            payloads: the payload of each range, if the leader is to send them.
+
+        Returns:
+            Whether this call found the push valid.
+        """
+        merger, key = self._deps.committer.merger, transfer.key
+        if transfer.answer.done() or transfer in self.expected:
+            return False
+        try:
+            group = self._connected()
+            push = self.expected[transfer] = group.expect(key, encodings, on_progress)
+            await _arrive(group, key, push, (encodings, payloads))
+            norm = merger.check(merger.norms(key.fragment, np.frombuffer(push.squares)))
+        except DilocoError as error:
+            is_refused = error.reason is not Reason.UNAVAILABLE
+            event: ev.Event = ev.PushFailed(
+                key=key, reason=error.reason, message=error.message, refused=is_refused
+            )
+        else:
+            event = ev.PushStaged(key=key, norm=norm)
+        # If the push was answered meanwhile, its key may already belong to a later push.
+        if not transfer.answer.done():
+            self._handle(event)
+        return isinstance(event, ev.PushStaged)
+
+    async def cut(self, fragment: int, codec: str, payload: Payload) -> Parts:
+        """Cuts a whole payload into those of its ranges. Raises DilocoError if it is invalid."""
+        ranges = self._connected().ranges(fragment)
+        return await self._deps.tensors_runner.submit(partial(_cut, codec, payload, ranges))
+
+    async def store_seed(
+        self,
+        key: PushKey,
+        encodings: Sequence[types_pb2.Encoding],
+        payloads: Sequence[Payload] = (),
+    ) -> None:
+        """Has the shards store a fragment of the seed, unless another seeder took over.
+
+        Raises:
+            DilocoError: the payload is invalid or stalls; UNAVAILABLE if a shard is lost.
+        """
+        limit_s = self._deps.settings.push_timeout_s
+        group, loop, staged = self._connected(), asyncio.get_running_loop(), 0
+
+        def progressed(num_bytes: int) -> None:
+            nonlocal staged
+            if num_bytes > staged and not limit.expired():
+                staged = num_bytes
+                limit.reschedule(loop.time() + limit_s)
+                name, incarnation, _, fragment = key
+                self._handle(
+                    ev.SeedProgressed(
+                        learner_id=name,
+                        incarnation=incarnation,
+                        fragment=fragment,
+                        staged_bytes=staged,
+                    )
+                )
+
+        push = group.expect(key, encodings, progressed)
+        try:
+            async with asyncio.timeout(limit_s) as limit:
+                await _arrive(group, key, push, (encodings, payloads))
+            if self._deps.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
+                stored = group.prepare_seed(push)
+                # Even if this call ends first, the leader must know what the shards wrote last.
+                stored.add_done_callback(partial(self._stage_seed, key.fragment, len(group.links)))
+                if await asyncio.shield(stored) is None:
+                    raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
+        except TimeoutError:
+            why = f"no chunk of the push arrived within {limit_s:g} s"
+            raise DilocoError(Reason.NO_PROGRESS, why) from None
+        finally:
+            group.forget(push)
+
+    def _stage_seed(
+        self, fragment: int, num_shards: int, stored: asyncio.Future[Prepared | None]
+    ) -> None:
+        if not stored.cancelled() and (prepared := stored.result()) is not None:
+            version = Version(self._deps.claim.term, 0, prepared.digest)
+            self._deps.committer.stage_seed(fragment, ShardedState.of(version, num_shards))
 
 
-async def cut_payload(engine: Engine, fragment: int, codec: str, payload: Payload) -> Parts:
-    """Cuts a whole payload into those of its ranges. Raises DilocoError if it is invalid."""
-    ranges = coordinator_of(engine).connected().ranges(fragment)
-    return await engine.deps.tensors_runner.submit(partial(_cut, codec, payload, ranges))
+async def relay_range(
+    link: ShardLink, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+) -> pb.PushResponse:
+    """Passes a range on, chunk by chunk, for a learner that cannot reach its shard.
+
+    Raises:
+        DilocoError: UNAVAILABLE, with the shard's error.
+    """
+    errors = []
+
+    async def passed_on() -> AsyncIterator[pb.PushRequest]:
+        yield pb.PushRequest(header=header)
+        try:
+            async for request in requests:
+                yield request
+        except Exception as error:  # gRPC would only cancel the call
+            errors.append(error)
+
+    response = await _forward(link, passed_on())
+    if errors:
+        raise errors[0]
+    return response
 
 
 def _cut(name: str, payload: Payload, ranges: Sequence[Range]) -> Parts:
@@ -150,92 +233,8 @@ async def _arrive(group: Group, key: PushKey, push: RangedPush, parts: Parts) ->
     await group.validate(push)
 
 
-# -- the seed -------------------------------------------------------------------------------------
-
-
-async def store_seed(
-    engine: Engine,
-    key: PushKey,
-    encodings: Sequence[types_pb2.Encoding],
-    payloads: Sequence[Payload] = (),
-) -> None:
-    """Has the shards receive and store a fragment of the seed, unless another seeder took over.
-
-    Raises:
-        DilocoError: the payload is invalid or stalls; UNAVAILABLE if a shard is lost.
-    """
-    shards, limit_s = coordinator_of(engine), engine.deps.settings.push_timeout_s
-    group, loop, staged = shards.connected(), asyncio.get_running_loop(), 0
-
-    def progressed(num_bytes: int) -> None:
-        nonlocal staged
-        if num_bytes > staged and not limit.expired():
-            staged = num_bytes
-            limit.reschedule(loop.time() + limit_s)
-            name, incarnation, _, fragment = key
-            engine.handle(
-                ev.SeedProgressed(
-                    learner_id=name, incarnation=incarnation, fragment=fragment, staged_bytes=staged
-                )
-            )
-
-    push = group.expect(key, encodings, progressed)
-    try:
-        async with asyncio.timeout(limit_s) as limit:
-            await _arrive(group, key, push, (encodings, payloads))
-        if engine.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
-            stored = group.prepare_seed(push)
-            # Even if this call ends first, the leader must know what the shards wrote last.
-            stored.add_done_callback(partial(_stage_seed, engine, key.fragment, len(group.links)))
-            if await asyncio.shield(stored) is None:
-                raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
-    except TimeoutError:
-        why = f"no chunk of the push arrived within {limit_s:g} s"
-        raise DilocoError(Reason.NO_PROGRESS, why) from None
-    finally:
-        group.forget(push)
-
-
-def _stage_seed(
-    engine: Engine, fragment: int, num_shards: int, stored: asyncio.Future[Prepared | None]
-) -> None:
-    if not stored.cancelled() and (prepared := stored.result()) is not None:
-        version = Version(engine.deps.claim.term, 0, prepared.digest)
-        engine.deps.committer.stage_seed(fragment, ShardedState.of(version, num_shards))
-
-
-# -- relaying -------------------------------------------------------------------------------------
-
-
-async def relay_range(
-    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
-) -> pb.PushResponse:
-    """Passes a range on, chunk by chunk, for a learner that cannot reach its shard.
-
-    Raises:
-        DilocoError: FENCED, UNKNOWN_LEARNER, MALFORMED, TOO_MANY_STREAMS; the shard's error.
-    """
-    require_current(engine, key.learner_id, key.incarnation)
-    link, errors = link_to(engine, header.shard), []
-
-    async def passed_on() -> AsyncIterator[pb.PushRequest]:
-        yield pb.PushRequest(header=header)
-        try:
-            async for request in requests:
-                yield request
-        except Exception as error:  # gRPC would only cancel the call
-            errors.append(error)
-
-    most = most_pushes(engine.deps.settings.overlap)
-    with engine.limits.hold(f"shard {header.shard} push", key.learner_id, most):
-        response = await _forward(link, passed_on())
-    if errors:
-        raise errors[0]
-    return response
-
-
 async def _forward(
-    link: Link, requests: AsyncIterator[pb.PushRequest] | Iterator[pb.PushRequest]
+    link: ShardLink, requests: AsyncIterator[pb.PushRequest] | Iterator[pb.PushRequest]
 ) -> pb.PushResponse:
     link.view.num_relayed += 1
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import replace
@@ -12,69 +11,57 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import get_codec
-from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import Coded
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version, copy_digest
+from synchronizer_server.fragments.auto_codecs import AutoCodecs
+from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
-from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.shard_pushes import coordinator_of, link_to
-from synchronizer_server.shards.group import RETRY_S, Group
+from synchronizer_server.runner import Runner
+from synchronizer_server.shards.group import Group
+from synchronizer_server.shards.links import ShardLink
 from synchronizer_server.shards.transfer import responses_of
 
 
-async def relay_fetch(
-    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+def relay_fetch(
+    link: ShardLink, request: pb.WatchRequest
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Passes the fetch of a range on, chunk by chunk, for a learner that cannot reach its shard.
-
-    Raises:
-        DilocoError: MALFORMED, UNAVAILABLE, TOO_MANY_STREAMS; the shard's error.
-    """
-    link = link_to(engine, request.range.shard)
-    with engine.limits.hold(f"shard {link.view.number} fetch", learner_id or ""):
-        async with aclosing(responses_of(link.payloads.Watch(request))) as responses:
-            async for response in responses:
-                yield response
+    """Fetches a range from its shard, chunk by chunk. Raises the shard's DilocoError."""
+    return responses_of(link.payloads.Watch(request))
 
 
 async def whole_update(
-    engine: Engine, fragment: int, held: Version | None, kind: DigestKind
-) -> list[tuple[Update, Version]]:
-    """Puts together the update that brings a watcher to the published version of a fragment.
+    group: Group,
+    committer: Committer,
+    codecs: AutoCodecs,
+    fragment: int,
+    *,
+    held: Version | None,
+    kind: DigestKind,
+) -> tuple[Update, Version]:
+    """Puts together one update for `Fragments.updates_for`.
 
-    Args:
-        engine: the leader's engine.
-        fragment: the fragment.
-        held: the version that the watcher holds, as the leader names it.
-        kind: the kind of digest that the watcher checks. SHA-256 needs the whole published copy,
-            so it costs 4 bytes per parameter from the shards in every round.
+    SHA-256 needs the whole published copy, so it costs 4 bytes per parameter in every round.
 
-    Returns:
-        The update with its result as the watcher is to know it. Nothing, after a pause, if a shard
-        is missing or has moved on.
+    Raises:
+        DilocoError: a shard is missing or has moved on.
     """
-    shards, updates = coordinator_of(engine), engine.updates
-    try:
-        async with shards.relaying:
-            group, version = shards.connected(), updates.version(fragment)
-            digests, newest = updates.state(fragment).digests, updates.newest_update(fragment)
-            delta = full = None
-            if newest is not None and held is not None and newest.base == held:
-                delta = await _gather(engine, group, newest)
-            if delta is None or kind not in digests:
-                full = await _gather(engine, group, _full(fragment, version, group))
-                assert full is not None, "a shard sends the whole range to a watcher without any"
-            if full is not None and kind not in digests:
-                hashing = partial(copy_digest, memoryview(full.payload), kind)
-                digests[kind] = await engine.deps.committer.digest_runner.submit(hashing)
-    except DilocoError:
-        await asyncio.sleep(RETRY_S)
-        return []
+    updates, gather = committer.updates, partial(_gather, group, committer.tensors_runner, codecs)
+    version, newest = updates.version(fragment), updates.newest_update(fragment)
+    digests = updates.state(fragment).digests
+    delta = full = None
+    if newest is not None and held is not None and newest.base == updates.resolve(fragment, held):
+        delta = await gather(newest)
+    if delta is None or kind not in digests:
+        full = await gather(_full(fragment, version, group))
+        assert full is not None, "a shard sends the whole range to a watcher without any"
+    if full is not None and kind not in digests:
+        hashing = partial(copy_digest, memoryview(full.payload), kind)
+        digests[kind] = await committer.digest_runner.submit(hashing)
     update = delta or full
     assert update is not None, "one of them was gathered"
-    return [(update, replace(version, digest=digests[kind]))]
+    return update, replace(version, digest=digests[kind])
 
 
 def _full(fragment: int, version: Version, group: Group) -> Update:
@@ -89,24 +76,24 @@ def _full(fragment: int, version: Version, group: Group) -> Update:
     )
 
 
-async def _gather(engine: Engine, group: Group, update: Update) -> Update | None:
+async def _gather(
+    group: Group, runner: Runner, codecs: AutoCodecs, update: Update
+) -> Update | None:
     """Returns an update with its payload, or None if a shard no longer has it in that form."""
-    codec, size, runner = get_codec(update.codec), update.num_elements, engine.deps.tensors_runner
+    codec, size = get_codec(update.codec), update.num_elements
     plain = memory.empty(codec.format.num_bytes(size), np.uint8).data
     whole = Coded.of(codec.format, size, plain)
     for part in group.ranges(update.fragment):
         request = range_request("leader", update.fragment, part, update.base, update.result)
         received = RangeUpdate(part)
-        async with aclosing(
-            responses_of(group.links[part.shard].payloads.Watch(request))
-        ) as stream:
+        async with aclosing(relay_fetch(group.links[part.shard], request)) as stream:
             async for response in stream:
                 received.take(response)
         if received.is_full != (update.base is None):
             return None
         if not await runner.submit(partial(_put, received, whole)):
             return None
-    compress = engine.rounds.codecs.compresses(update.codec)
+    compress = codecs.compresses(update.codec)
     payload = await runner.submit(partial(codec.pack, plain, size, compress=compress))
     return replace(update, payload=payload, digests={})
 

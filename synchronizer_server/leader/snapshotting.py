@@ -16,7 +16,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.store.manifest import Manifest
 
@@ -31,7 +31,7 @@ class SnapshotCoordinator:
 
     Args:
         deps: the engine's components.
-        shards: hold the fragments; None if the store does.
+        fragments: puts the model into a snapshot.
         handle: feeds an event to the core.
         send_all: sends a message to every connected learner.
         spawn: starts a background task.
@@ -46,14 +46,14 @@ class SnapshotCoordinator:
     def __init__(
         self,
         deps: Dependencies,
-        shards: ShardCoordinator | None,
+        fragments: Fragments,
         *,
         handle: Callable[[ev.Event], object],
         send_all: Callable[[pb.ReportResponse], None],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._deps = deps
-        self._shards = shards
+        self._fragments = fragments
         self._handle = handle
         self._send_all = send_all
         self._spawn = spawn
@@ -171,10 +171,7 @@ class SnapshotCoordinator:
         cut = committer.cut
         assert cut is not None, "a round has just been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
-        if self._shards is None:
-            self._pinned = committer.snapshot_runner.submit(lambda: committer.store.pin(cut))
-        else:
-            self._pinned = self._shards.pin(cut)
+        self._pinned = self._fragments.pin(cut)
         self._spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
         for future in self._requests.values():
@@ -219,8 +216,7 @@ class SnapshotCoordinator:
         self._last = effect
         if effect.failure:
             self.num_failed += 1
-            if self._shards is not None:
-                self._shards.unpin()
+            self._fragments.unpin()
             self._warn(f"snapshot {name} failed: {effect.failure}")
             self._spawn(self._drop(name, self._deps.uploads))
         else:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import math
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
-from itertools import chain
 
 from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
@@ -21,10 +18,9 @@ from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
-from synchronizer_server.leader.shards import ShardCoordinator
+from synchronizer_server.leader.shard_updates import relay_fetch
 from synchronizer_server.rpc.convert import check_id
-from synchronizer_server.rpc.limits import HELLO_S, MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
+from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
 from synchronizer_server.rpc.stripes import WatchStripes
 
 
@@ -42,7 +38,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
         yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
         return
     if request.stripe or request.HasField("range"):
-        serve = _serve_stripe if request.stripe else relay_fetch
+        serve = _serve_stripe if request.stripe else _serve_range
         async with contextlib.aclosing(serve(engine, request, learner_id)) as messages:
             async for message in messages:
                 yield message
@@ -60,9 +56,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
                 for message in raw_messages(pb.WatchResponse, payload):
                     yield message
             return
-        stripes = WatchStripes(request.num_stripes if request.transfer_id else 0)
-        key = learner_id, request.transfer_id or stripes
-        with contextlib.closing(stripes), engine.striped_watches.offer(key, stripes):
+        with engine.striped_watches.sending(learner_id, request) as stripes:
             async for message in _serve(engine, request, learner_id, stripes):
                 yield message
 
@@ -72,13 +66,19 @@ async def _serve_stripe(
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     most = MAX_STRIPES if learner_id else MAX_OBSERVERS * (MAX_CONNECTIONS - 1)
     with engine.limits.hold("stripe", learner_id or "", most):
-        stripes = await engine.striped_watches.find((learner_id, request.transfer_id), HELLO_S)
-        if stripes is None:
-            raise DilocoError(
-                Reason.NO_PROGRESS,
-                f"the watch of this stripe was not opened within {HELLO_S:g} s; open both at once",
-            )
-        async with contextlib.aclosing(stripes.serve(request.stripe)) as messages:
+        stripe = engine.striped_watches.serve(learner_id, request)
+        async with contextlib.aclosing(stripe) as messages:
+            async for message in messages:
+                yield message
+
+
+async def _serve_range(
+    engine: Engine, request: pb.WatchRequest, learner_id: str | None
+) -> AsyncGenerator[pb.WatchResponse, None]:
+    """Passes the fetch of a range on, for a learner that cannot reach its shard."""
+    link = engine.fragments.ranges.link_to(request.range.shard)
+    with engine.limits.hold(f"shard {link.view.number} fetch", learner_id or ""):
+        async with contextlib.aclosing(relay_fetch(link, request)) as messages:
             async for message in messages:
                 yield message
 
@@ -99,7 +99,7 @@ async def _serve(
                     async for message in messages:
                         yield message
                 sent = True
-            if sent and engine.closed and engine.shards is not None:
+            if sent and engine.closed and not engine.fragments.is_serving:
                 raise engine.close_error  # or it would wait for the shards for ever
             if not sent and wants_caught_up:
                 wants_caught_up = not request.wants_one_caught_up
@@ -116,7 +116,7 @@ class _Watcher:
     """The versions that one watcher holds, under the digests that it knows them by.
 
     A watcher of release 0.1.0 checks only SHA-256, and a checkpoint of that release holds such
-    digests. They are computed here, and only for the watchers that need them.
+    digests.
     """
 
     def __init__(
@@ -130,7 +130,9 @@ class _Watcher:
         self._stripes = stripes
         self._learner_id = learner_id
         self._is_current = request.checks_xxh3
-        self._fetches_ranges = request.fetches_ranges and request.checks_xxh3
+        self._fetches_ranges = bool(
+            request.fetches_ranges and request.checks_xxh3 and engine.fragments.addresses
+        )
         self._max_chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
         self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
         self._held = held_from(request.held, engine.updates.num_fragments)
@@ -150,37 +152,32 @@ class _Watcher:
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine, name = self._engine, self._learner_id or ""
-        if engine.shards is not None and self._fetches_ranges:
-            yield pb.WatchResponse(header=self._announce(engine.shards, fragment))
+        if self._fetches_ranges:
+            yield pb.WatchResponse(header=self._announce(fragment))
             return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
-        planned = await self._plan(fragment)
+        kind = DigestKind.XXH3 if self._is_current else DigestKind.SHA256
+        planned = await engine.fragments.updates_for(fragment, self._held.get(fragment), kind)
         with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
             for update, result in planned:
                 if self._protocol not in update.digests:
                     await engine.deps.committer.digest_runner.submit(
                         partial(update.digest, self._protocol)
                     )
-                numbers = await self._stripes.choose(len(update.payload))
                 header = self._header(update, result)
-                if numbers:
-                    header.stripes.extend(numbers)
-                    yield pb.WatchResponse(header=header)
-                    reach(FaultPoint.MID_WATCH)
-                    async for message in self._stripes.deal(update.payload, numbers):
-                        yield message
-                else:
-                    for message in _messages(header, update, self._chunk_bytes()):
-                        yield message
+                async for message in self._stripes.send(
+                    header, update.payload, self._chunk_bytes()
+                ):
+                    yield message
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
 
-    def _announce(self, shards: ShardCoordinator, fragment: int) -> pb.UpdateHeader:
+    def _announce(self, fragment: int) -> pb.UpdateHeader:
         """Returns the header for a version that the watcher fetches from the shards itself."""
         engine, version = self._engine, self._engine.updates.version(fragment)
         newest = engine.updates.newest_update(fragment)
         if newest is not None and newest.base == self._held.get(fragment):
-            num_bytes, codec = shards.update_bytes[fragment], newest.codec
+            num_bytes, codec = engine.fragments.update_bytes(newest), newest.codec
         else:
             num_bytes, codec = 4 * engine.merger.num_elements(fragment), FULL_CODEC
         engine.totals.record_update(self._learner_id, num_bytes, codec)
@@ -189,7 +186,7 @@ class _Watcher:
             fragment=fragment,
             result=version_to(version),
             clock=engine.clock_message(),
-            shard_addresses=shards.shards.advertised,
+            shard_addresses=engine.fragments.addresses,
             chunk_bytes=self._chunk_bytes(),
         )
 
@@ -200,32 +197,6 @@ class _Watcher:
     def _resolved(self, fragment: int) -> Version | None:
         held = self._held.get(fragment)
         return None if held is None else self._engine.updates.resolve(fragment, held)
-
-    async def _plan(self, fragment: int) -> Sequence[tuple[Update, Version]]:
-        """Returns the updates to send, each with its result as the watcher is to know it."""
-        updates, held = self._engine.updates, self._held.get(fragment)
-        if self._engine.shards is not None:
-            kind = DigestKind.XXH3 if self._is_current else DigestKind.SHA256
-            return await whole_update(self._engine, fragment, self._resolved(fragment), kind)
-        if held is not None and updates.version(fragment).may_equal(held):
-            await self._compute_digest(fragment, DigestKind.of(held.digest))
-        if self._is_current:
-            return [(x, x.result) for x in updates.plan(fragment, self._resolved(fragment))]
-        plan, full = updates.plan(fragment, self._resolved(fragment)), updates.full(fragment)
-        if not plan:
-            return []
-        digest = await self._compute_digest(fragment, DigestKind.SHA256)
-        newest = Version(full.result.term, full.result.global_step, digest)
-        results = [updates.translate(fragment, x.result, DigestKind.SHA256) for x in plan[:-1]]
-        known = [x for x in (*results, newest) if x is not None]
-        return list(zip(plan, known, strict=True)) if len(known) == len(plan) else [(full, newest)]
-
-    async def _compute_digest(self, fragment: int, kind: DigestKind) -> bytes:
-        """Returns a digest of the version that is published now."""
-        state = self._engine.updates.state(fragment)
-        if kind not in state.digests:
-            await self._engine.deps.committer.digest_runner.submit(partial(state.digest, kind))
-        return state.digests[kind]
 
     def _header(self, update: Update, result: Version) -> pb.UpdateHeader:
         return pb.UpdateHeader(
@@ -241,19 +212,6 @@ class _Watcher:
             ),
             clock=self._engine.clock_message(),
         )
-
-
-def _messages(
-    header: pb.UpdateHeader, update: Update, chunk_bytes: int
-) -> Iterator[pb.WatchResponse]:
-    payload = update.payload
-    chunks = raw_messages(pb.WatchResponse, payload, chunk_bytes)
-    messages = chain([pb.WatchResponse(header=header)], chunks)
-    middle = (1 + math.ceil(len(payload) / chunk_bytes)) // 2
-    for number, message in enumerate(messages):
-        if number == middle:
-            reach(FaultPoint.MID_WATCH)
-        yield message
 
 
 def _most_bytes(engine: Engine, learner_id: str | None) -> int:

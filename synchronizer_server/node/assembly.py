@@ -288,14 +288,11 @@ def _start(
     deps.committer.begin(Merger(engine.layout, deps.settings, deps.claim.term))
     deps.committer.updates.start(record.versions, [states[i] for i in sorted(states)])
     deps.committer.cut = cut = store.cut()
-    if deps.replicas is None and engine.shards is None:
-        return
     description = store.read_run()
     assert description is not None, "a record belongs to a run"
     if deps.replicas is not None:
         deps.replicas.start(description, Persisted(cut=cut, fragments=states))
-    if engine.shards is not None:
-        engine.shards.begin(description, engine.layout)
+    engine.fragments.begin(description, engine.layout)
 
 
 def _first_record(record: RoundRecord, term: int) -> RoundRecord:

@@ -17,8 +17,8 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import STOPPING, Leadership
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.heartbeats import run_heartbeats
-from synchronizer_server.leader.shards import ShardCoordinator
 from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.promotion import PromotionHandler
@@ -185,8 +185,7 @@ class Node:
         waits: list[Awaitable[object]] = [stopping.wait(), engine.fatal.wait()]
         if election is not None:
             waits += [election.leadership.until(Role.FOLLOWING), engine.store_lost.wait()]
-            if engine.shards is not None:
-                waits.append(_step_down_for(engine.shards, election.leadership))
+            waits.append(_step_down_for(engine.fragments, election.leadership))
         try:
             await first_of(*waits)
         finally:
@@ -237,9 +236,7 @@ class Node:
             engine.spawn(deps.replicas.run())
         if deps.tape is not None:
             engine.spawn(deps.tape.run(engine.send_to))
-        if engine.shards is not None:
-            engine.shards.start()
-            engine.spawn(engine.shards.run())
+        engine.fragments.start()
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled
@@ -297,9 +294,9 @@ class Node:
         )
 
 
-async def _step_down_for(shards: ShardCoordinator, leadership: Leadership) -> None:
+async def _step_down_for(fragments: Fragments, leadership: Leadership) -> None:
     """Gives the term up once a shard is lost and the standby is the faster way to go on."""
-    await shards.must_step_down.wait()
+    await fragments.must_step_down.wait()
     leadership.core.replica.shards_problem = why = "a shard of this synchronizer is lost"
     await asyncio.shield(leadership.give_up(why))
 

@@ -6,7 +6,7 @@ import dataclasses
 import logging
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
@@ -27,12 +27,11 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Shipment
 from synchronizer_server.runner import Runner
+from synchronizer_server.store.log_policy import max_catch_up_bytes
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-_STATE_BYTES_PER_ELEMENT: Final = 12
 
 Messages = AsyncGenerator[pb.ReplicateResponse, None]
 
@@ -118,7 +117,7 @@ class Shipper:
             return _Plan(entries=(shipment.entries[fragment],))
         held = (shipment.held or {}).get(fragment)
         if held is not None and fragment not in self._damaged:
-            most = _STATE_BYTES_PER_ELEMENT * len(self._newest().fragments[fragment].published)
+            most = max_catch_up_bytes(len(self._newest().fragments[fragment].published))
             find = partial(shipment.cut.entries_since, fragment, held, most)
             if entries := await self._read(fragment, find):
                 return _Plan(entries=entries)

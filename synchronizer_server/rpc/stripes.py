@@ -7,15 +7,19 @@ and validation do not depend on the number of connections. Stripes end with thei
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, closing, contextmanager, suppress
 from typing import Final, Generic, TypeVar
 
-from decoupled_diloco.codecs import Payload
-from decoupled_diloco.rpc.raw_chunks import raw_message
+from decoupled_diloco.codecs import Payload, Stager
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.rpc.raw_chunks import raw_message, raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS, MIN_STRIPED_BYTES, STRIPE_CHUNK_BYTES
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.rpc.limits import HELLO_S
 
 T = TypeVar("T")
 
@@ -161,6 +165,24 @@ class WatchStripes:
                 queue.get_nowait()
                 queue.task_done()
 
+    async def send(
+        self, header: pb.UpdateHeader, payload: Payload, chunk_bytes: int
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Yields the main stream's part of an update. ``chunk_bytes`` applies without stripes."""
+        numbers = await self.choose(len(payload))
+        header.stripes.extend(numbers)
+        yield pb.WatchResponse(header=header)
+        if numbers:
+            reach(FaultPoint.MID_WATCH)
+            async for message in self.deal(payload, numbers):
+                yield message
+            return
+        middle = (math.ceil(len(payload) / chunk_bytes) - 1) // 2
+        for index, message in enumerate(raw_messages(pb.WatchResponse, payload, chunk_bytes)):
+            if index == middle:
+                reach(FaultPoint.MID_WATCH)
+            yield message
+
     async def choose(self, num_bytes: int) -> list[int]:
         """Returns the stripes that are to share a payload; none if it is small."""
         if num_bytes < MIN_STRIPED_BYTES:
@@ -193,3 +215,67 @@ class WatchStripes:
         """Ends every stripe after the chunks that it was dealt."""
         for queue in self._queues.values():
             queue.put_nowait(None)
+
+
+class StripedPushes(Rendezvous[MergedPush]):
+    """The striped pushes that a leader or a shard is receiving."""
+
+    @contextmanager
+    def receiving(
+        self,
+        key: Hashable,
+        header: pb.PushHeader,
+        stager: Stager,
+        requests: AsyncIterator[pb.PushRequest],
+    ) -> Iterator[tuple[AsyncIterator[pb.PushRequest], bool]]:
+        """Provides the messages of all streams of a push, and whether they come in any order."""
+        # A single stream that resumes a striped push fills the gaps, and may then end early too.
+        if not header.transfer_id and stager.num_received == stager.num_bytes:
+            yield requests, False
+            return
+        with (
+            closing(MergedPush(requests, lambda: stager.is_whole)) as merged,
+            self.offer((key, header.transfer_id or merged), merged),
+        ):
+            yield merged, True
+
+    async def add(
+        self,
+        key: Hashable,
+        header: pb.PushHeader,
+        requests: AsyncIterator[pb.PushRequest],
+        limit_s: float,
+    ) -> pb.PushResponse:
+        """Passes a stripe's chunks to its push. They are not read before that has staging room."""
+        merged = await self.find((key, header.transfer_id), limit_s)
+        if merged is not None and await merged.add(requests):
+            return pb.PushResponse(outcome=pb.PUSH_OUTCOME_ACCEPTED)
+        why = "the push of this stripe is not being received; send the chunks on its main stream"
+        return pb.PushResponse(
+            outcome=pb.PUSH_OUTCOME_DROPPED, reason=str(Reason.NOT_ASKED), message=why
+        )
+
+
+class StripedWatches(Rendezvous[WatchStripes]):
+    """The watches of a leader, or the fetches of a shard, that stripes may join."""
+
+    @contextmanager
+    def sending(self, watcher: str | None, request: pb.WatchRequest) -> Iterator[WatchStripes]:
+        """Provides the stripes of a main stream, and ends them with the block."""
+        stripes = WatchStripes(request.num_stripes if request.transfer_id else 0)
+        with closing(stripes), self.offer((watcher, request.transfer_id or stripes), stripes):
+            yield stripes
+
+    async def serve(
+        self, watcher: str | None, request: pb.WatchRequest
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Yields the chunks of a stripe. Raises DilocoError NO_PROGRESS without a main stream."""
+        stripes = await self.find((watcher, request.transfer_id), HELLO_S)
+        if stripes is None:
+            raise DilocoError(
+                Reason.NO_PROGRESS,
+                f"the watch of this stripe was not opened within {HELLO_S:g} s; open both at once",
+            )
+        async with aclosing(stripes.serve(request.stripe)) as messages:
+            async for message in messages:
+                yield message

@@ -98,7 +98,7 @@ class AdminService(rpc.AdminServiceServicer):
             protocol_version=protocol,
             origin=self._joins.origin,
             unshared_parameters=unshared_parameters(description or {}),
-            shard_addresses=() if engine.deps.shards is None else engine.deps.shards.advertised,
+            shard_addresses=engine.fragments.addresses,
         )
 
 

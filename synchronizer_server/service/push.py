@@ -10,7 +10,8 @@ from synchronizer_server.fragments.staging import (
     read_header,
 )
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.pushes import handle_push, handle_stripe
+from synchronizer_server.leader.incarnations import require_current
+from synchronizer_server.leader.pushes import handle_push
 from synchronizer_server.leader.shard_pushes import relay_range
 from synchronizer_server.rpc.limits import MAX_STRIPES
 
@@ -22,11 +23,17 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
         DilocoError: MALFORMED for an invalid header; OUT_OF_MEMORY_BUDGET if there is no room for a
             fragment of the seed, which the learner may send again. Other pushes wait for room.
     """
-    key, header = await read_header(engine.limits, requests, takes_stripes=True)
+    key, header = await read_header(engine.limits, requests)
+    settings = engine.deps.settings
+    most = most_pushes(settings.overlap)
     if header.kind == pb.PUSH_KIND_RANGE:
-        return await relay_range(engine, key, header, requests)
+        require_current(engine, key.learner_id, key.incarnation)
+        link = engine.fragments.ranges.link_to(header.shard)
+        with engine.limits.hold(f"shard {header.shard} push", key.learner_id, most):
+            return await relay_range(link, header, requests)
     if header.kind == pb.PUSH_KIND_STRIPE:
         with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
-            return await handle_stripe(engine, key, header, requests)
-    with engine.limits.hold("push", key.learner_id, most_pushes(engine.deps.settings.overlap)):
+            require_current(engine, key.learner_id, key.incarnation)
+            return await engine.striped_pushes.add(key, header, requests, settings.push_timeout_s)
+    with engine.limits.hold("push", key.learner_id, most):
         return await handle_push(engine, key, header, requests)

@@ -9,16 +9,17 @@ from typing import NoReturn
 
 from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
-from decoupled_diloco.rpc.raw_chunks import raw_messages
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from synchronizer_server.fragments.staging import most_pushes, read_header
 from synchronizer_server.rpc.answers import Context, answer, answers, refuse
-from synchronizer_server.rpc.limits import StreamLimits
+from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.rpc.stripes import StripedWatches, WatchStripes
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.transfer import Incoming, receive_files
@@ -90,6 +91,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
     def __init__(self, shard: Shard, refusals: Refusals) -> None:
         self._shard, self._limits = shard, StreamLimits(refusals)
         self._limits.num_learners = self._num_learners
+        self._fetches = StripedWatches()
 
     async def Push(
         self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
@@ -110,13 +112,16 @@ class RangeService(rpc.SynchronizerServiceServicer):
 
     async def _push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         key, header = await read_header(self._limits, requests)
-        if header.kind != pb.PUSH_KIND_RANGE:
+        if header.kind not in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_STRIPE):
             raise _not_leading()
         if self._shard.session is not None and self._shard.session.rounds is None:
             await self._shard.session.wait_for_run()
         _ranges_of(self._shard, header.shard)
         if self._shard.session is None or (rounds := self._shard.session.rounds) is None:
             raise _not_connected()
+        if header.kind == pb.PUSH_KIND_STRIPE:
+            with self._limits.hold("stripe", key.learner_id, MAX_STRIPES):
+                return await rounds.push(key, header, requests)
         with self._limits.hold("push", key.learner_id, most_pushes(rounds.settings.overlap)):
             response = await rounds.push(key, header, requests)
         if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
@@ -126,8 +131,22 @@ class RangeService(rpc.SynchronizerServiceServicer):
     async def _fetch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
         if not request.HasField("fetch"):
             raise _not_leading()
-        if not request.HasField("range"):
-            return  # a learner is testing its route to this shard
+        if request.asks_for_stripes:
+            yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+        elif request.stripe:
+            check_id(request.watcher_id, "watcher_id")
+            with self._limits.hold("fetch stripe", request.watcher_id, MAX_STRIPES):
+                async with aclosing(self._fetches.serve(request.watcher_id, request)) as messages:
+                    async for message in messages:
+                        yield message
+        elif request.HasField("range"):  # without one, a learner is testing its route
+            with self._fetches.sending(request.watcher_id, request) as stripes:
+                async for message in self._updates(request, stripes):
+                    yield message
+
+    async def _updates(
+        self, request: pb.WatchRequest, stripes: WatchStripes
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
         wanted, ranges = request.range, _ranges_of(self._shard, request.range.shard)
         held = version_from(wanted.held) if wanted.HasField("held") else None
         chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
@@ -140,10 +159,8 @@ class RangeService(rpc.SynchronizerServiceServicer):
                 digest=update.digest(),
             )
             kind = pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA
-            yield pb.WatchResponse(header=pb.UpdateHeader(kind=kind, encoding=encoding))
-            for message in raw_messages(pb.WatchResponse, update.payload, chunk_bytes):
-                if crosses_half(message.chunk.offset_bytes, len(message.chunk.data), size):
-                    reach(FaultPoint.MID_WATCH)
+            header = pb.UpdateHeader(kind=kind, encoding=encoding)
+            async for message in stripes.send(header, update.payload, chunk_bytes):
                 yield message
             self._shard.totals.bytes_down += size
 

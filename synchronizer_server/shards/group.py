@@ -35,7 +35,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.links import Link, Result, ShardView, checked
+from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
 from synchronizer_server.shards.transfer import (
     Incoming,
     Outgoing,
@@ -112,7 +112,7 @@ class Shards:
         Raises:
             DilocoError: naming the first shard that does not answer.
         """
-        group = Group([Link(x, self._dial, self._timeout_s) for x in self.views], self._run_id)
+        group = Group([ShardLink(x, self._dial, self._timeout_s) for x in self.views], self._run_id)
         tasks = [asyncio.ensure_future(group.serve(link)) for link in group.links]
         try:
             await self._greet(group)
@@ -205,7 +205,7 @@ class Group:
         on_copied: called with the number of bytes that a shard has newly copied from another.
     """
 
-    def __init__(self, links: list[Link], run_id: str) -> None:
+    def __init__(self, links: list[ShardLink], run_id: str) -> None:
         self.links, self._run_id = links, run_id
         self.has_rounds = False
         self.foreign: list[ShardView] = []
@@ -223,7 +223,7 @@ class Group:
 
     # -- the connection ---------------------------------------------------------------------------
 
-    async def serve(self, link: Link) -> None:
+    async def serve(self, link: ShardLink) -> None:
         """Serves one control stream, and fails the group when it ends."""
         error = await link.run(partial(self._on_message, link.view.number))
         if self.lost.done():

@@ -89,7 +89,7 @@ class _SilenceTimer:
             self._schedule()
 
 
-class Link:
+class ShardLink:
     """Sends commands to a shard in order, and matches its results.
 
     Args:

@@ -19,12 +19,13 @@ from decoupled_diloco.layout import Layout, Share
 from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, encode_checkpoint
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.fragments.commits import MakeShift
-from synchronizer_server.fragments.merger import Merged, difference
+from synchronizer_server.fragments.merger import Merged
+from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update, UpdateHistory
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
+from synchronizer_server.store.log_policy import is_checkpoint_due, max_catch_up_bytes
 from synchronizer_server.store.logs import Background
 
 logger = logging.getLogger(__name__)
@@ -33,8 +34,6 @@ Copy = Callable[[int, Version, Version | None], AsyncGenerator[Incoming, None]]
 """(fragment, version, held version) -> the files that another shard sends for it."""
 
 _NOT_LOADED: Final = Version(0, 0, b"")
-_MAX_SENT_ENTRIES: Final = 6
-"""More log entries in bf16 are larger than the state that they lead to."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,10 +163,14 @@ class Ranges:
                 self._workers.background(partial(store.remove, unneeded))
             return store.log_length(target)
 
-        length, every = await self._workers.store.submit(outdate), self._checkpoint_every
-        # Fragments take turns, so that every full sync writes the same share of the model.
-        is_turn = (version.global_step // self.layout.num_fragments + fragment) % every == 0
-        if length and (is_turn or length > every) and not self._is_checkpointing:
+        is_due = is_checkpoint_due(
+            fragment,
+            version.global_step,
+            log_length=await self._workers.store.submit(outdate),
+            num_fragments=self.layout.num_fragments,
+            every=self._checkpoint_every,
+        )
+        if is_due and not self._is_checkpointing:
             self._is_checkpointing = True
             self._workers.background(partial(self._checkpoint, target, state))
 
@@ -248,27 +251,28 @@ class Ranges:
         """Rebuilds a retained version. It blocks, and raises as `RangeStore`."""
         return self._store.rebuild(self._file(fragment, version)).state
 
-    def shift_from(self, fragment: int, base: Version, *, is_previous: bool) -> MakeShift:
-        """Like `Committer.shift_from`, with the same bits even if this process is new.
+    def shift_from(
+        self, fragment: int, base: Version, *, is_previous: bool
+    ) -> Callable[[], Vector]:
+        """Returns a job that computes `shift_to`, with the same bits even if this process is new.
 
         The shift is never None, because all shards must ask for the same norms afterwards.
         """
         newest, published = self._history.newest_update(fragment), self.state(fragment).published
         target = self._file(fragment, self.version(fragment))
 
-        def make() -> Vector:
-            try:
-                if not is_previous:
-                    return difference(published, self.state_at(fragment, base).published)
-                if newest is not None:
-                    return newest.vector()
-                _, _, _, step, update = self._store.rebuild_with_update(target)
-            except DilocoError as error:
-                logger.error("a range of a push is merged without being rebased: %s", error)
-                return memory.zeros(len(published), np.float32)
+        def read_update() -> Vector:
+            if newest is not None:
+                return newest.vector()
+            _, _, _, step, update = self._store.rebuild_with_update(target)
             assert step is not None, "it comes from an entry"
             assert update is not None, "it comes from an entry"
             return Coded.of(step.update_codec.format, len(published), update)
+
+        def make() -> Vector:
+            read_base = partial(self.state_at, fragment, base)
+            shift = shift_to(published, read_base, read_update if is_previous else None)
+            return memory.zeros(len(published), np.float32) if shift is None else shift
 
         return make
 
@@ -303,11 +307,11 @@ class Ranges:
         Raises:
             DilocoError: as `RangeStore`, if the version is no longer retained or is damaged.
         """
-        self.num_elements(fragment)
+        max_bytes = max_catch_up_bytes(self.num_elements(fragment))
         target, reads = self._file(fragment, version), self._workers.reads
         entries: list[RangeFile] = []
         if held is not None:
-            find = partial(self._store.entries_since, target, Position.of(held), _MAX_SENT_ENTRIES)
+            find = partial(self._store.entries_since, target, Position.of(held), max_bytes)
             entries = await reads.submit(find)
         for file in entries:
             yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))

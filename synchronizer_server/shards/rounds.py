@@ -32,6 +32,7 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import check_encoding, receive, resumption, stager_for
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.merge.measuring import Measuring
+from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.ranges import Ranges
 
@@ -88,6 +89,7 @@ class Rounds:
         self._expected: dict[int, _Expected] = {}
         self._by_key: dict[PushKey, _Expected] = {}
         self._announced = asyncio.Event()
+        self._stripes = StripedPushes()
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._squares: dict[int, asyncio.Future[bytes]] = {}
         self._summed: dict[int, int] = {}  # the fragment of each sum, by global step
@@ -133,18 +135,22 @@ class Rounds:
         header: synchronizer_pb2.PushHeader,
         requests: AsyncIterator[synchronizer_pb2.PushRequest],
     ) -> synchronizer_pb2.PushResponse:
-        """Receives the chunks of a range. Only the leader tells the learner the push's outcome.
+        """Receives a range or a stripe of one. Only the leader reports the push's outcome.
 
         Raises:
             DilocoError: NOT_ASKED if the leader does not announce the range.
         """
+        if header.kind == synchronizer_pb2.PUSH_KIND_STRIPE:
+            return await self._stripes.add(key, header, requests, self.settings.push_timeout_s)
         expected = await self._wait_for(key, header.encoding)
         transfer = expected.transfer
         if not transfer.answer.done():
             stager = transfer.stager = transfer.stager or stager_for(transfer.encoding)
             try:
                 if header.offset_bytes == stager.num_bytes:
-                    await receive(transfer, requests, progressed=lambda _: None)
+                    streams = self._stripes.receiving(key, header, stager, requests)
+                    with streams as (chunks, is_striped):
+                        await receive(transfer, chunks, lambda _: None, in_any_order=is_striped)
                 if stager.is_whole:
                     expected.end(stager.finish())
             except DilocoError as error:

@@ -17,6 +17,7 @@ from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share
+from decoupled_diloco.storage.fragment_files import read_entry_base
 from decoupled_diloco.storage.range_files import (
     Position,
     RangeFile,
@@ -99,10 +100,13 @@ class RangeStore:
         """See `files_leading_to`."""
         return files_leading_to(target, self._of(target), self._base_of, held)
 
-    def entries_since(self, target: RangeFile, held: Position, most: int) -> list[RangeFile]:
-        """Returns the entries from ``held`` to a version; none if there are more than ``most``."""
+    def entries_since(self, target: RangeFile, held: Position, max_bytes: int) -> list[RangeFile]:
+        """Returns the entries from ``held`` to a version; none if they are gone or too large."""
         entries, existing = [target._replace(is_entry=True)], self._of(target)
-        while entries[-1] in existing and len(entries) <= most:
+        while entries[-1] in existing:
+            # A single entry is always smaller than the state, and may be sent from memory.
+            if entries[1:] and len(entries) * self._gradient_bytes(entries[-1]) > max_bytes:
+                break
             if (base := self._base_of(entries[-1])) == held:
                 return entries[::-1]
             entries.append(entries[-1]._replace(position=base))
@@ -132,6 +136,10 @@ class RangeStore:
     def _reading(self, file: RangeFile) -> Iterator[BufferedIOBase]:
         with storage_errors(Path(file.name)), using(file), self._volume.open(file.name) as content:
             yield content
+
+    def _gradient_bytes(self, entry: RangeFile) -> int:
+        with self._reading(entry) as content:
+            return read_entry_base(content)[1]
 
     def _base_of(self, entry: RangeFile) -> Position:
         if (base := self._bases.get(entry)) is None:

@@ -23,7 +23,6 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 T = TypeVar("T")
 Message = TypeVar("Message", pb.ReadResponse, pb.WriteRequest)
 
-STATE_BYTES_PER_ELEMENT: Final = 12
 _MAX_BYTES_PER_ELEMENT: Final = 16
 """A state with CGAD's second moment."""
 _MAX_HEADER_BYTES: Final = 1 << 13

@@ -31,6 +31,7 @@ from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableF
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.files import storage_errors
+from synchronizer_server.store.log_policy import is_checkpoint_due
 
 logger = logging.getLogger(__name__)
 
@@ -258,12 +259,14 @@ class Logs:
     # -- checkpoints ------------------------------------------------------------------------------
 
     def _is_due(self, log: FragmentLog, num_fragments: int) -> bool:
-        """Fragments take turns, so that every full sync writes the same share of the model."""
-        if not log.entries:
-            return False
-        newest = log.entries[-1]
-        is_turn = (newest.global_step // num_fragments + newest.fragment) % self._every == 0
-        return is_turn or len(log.entries) > self._every
+        newest = log.files[-1]
+        return is_checkpoint_due(
+            newest.fragment,
+            newest.global_step,
+            log_length=len(log.entries),
+            num_fragments=num_fragments,
+            every=self._every,
+        )
 
     def _begin_checkpoint(self, entry: FileId, state: FragmentState, record: RoundRecord) -> None:
         self._writing = file = entry._replace(is_entry=False)

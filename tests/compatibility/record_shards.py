@@ -32,7 +32,7 @@ async def states_of(replica):
     engine, states = replica.engine, {}
     for fragment, version in enumerate(engine.updates.versions()):
         runner = engine.deps.tensors_runner
-        states[fragment] = await engine.shards.group.read_state(fragment, version, runner)
+        states[fragment] = await engine.fragments.group.read_state(fragment, version, runner)
     return states
 
 

@@ -193,7 +193,7 @@ UNSHARDED_MUTANTS = (
     Mutant("the_base_is_corrected_twice", MERGER,
            "Sum(staged.vector, shift)", "Sum(staged.vector, shift, shift)"),
     Mutant("the_base_is_not_corrected", MERGER, "Sum(staged.vector, shift)", "Sum(staged.vector)"),
-    Mutant("an_old_base_is_corrected_by_one_update", f"{SERVER}.fragments.commits",
+    Mutant("an_old_base_is_corrected_by_one_update", f"{SERVER}.fragments.rebasing",
            "newest.base is not None and newest.base.digest == base.digest", "True"),
     Mutant("the_step_is_taken_from_the_unrounded_gradient", MERGER,
            "logged.encode(gradient)", "logged.encode(total := gradient)",
@@ -279,7 +279,7 @@ UNSHARDED_MUTANTS = (
            "if self.replica.leader_seen_at is None else []", "if self.highest.term else []"),
 )  # fmt: skip
 
-SHARDS, COORDINATOR = f"{SERVER}.shards", f"{SERVER}.leader.shards"
+SHARDS, COORDINATOR = f"{SERVER}.shards", f"{SERVER}.leader.sharded_fragments"
 GROUP, RANGES, SESSION = f"{SHARDS}.group", f"{SHARDS}.ranges", f"{SHARDS}.session"
 SHARD_MUTANTS = (
     Mutant("a_shard_answers_before_it_has_logged", RANGES,
@@ -293,12 +293,13 @@ SHARD_MUTANTS = (
            "                    self._store.write(file, parts, Position.of(entry.base))\n",
            also=((RANGES, "import aclosing\n", "import aclosing, suppress\n"),)),
     Mutant("publish_before_the_shards_commit", f"{SERVER}.leader.round_work",
-           "await self._shards.commit(persisted.record)",
-           "__import__('asyncio').ensure_future(self._shards.commit(persisted.record))"),
+           "await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)",
+           "__import__('asyncio').ensure_future("
+           "self._fragments.commit(persisted.record, lacks_standby=lacks_standby))"),
     Mutant("publish_although_a_shard_failed_to_commit", COORDINATOR,
            "                group.fail(error)\n", "                return group.fail(error)\n"),
     Mutant("a_push_is_answered_before_it_is_logged", f"{SERVER}.leader.pushes",
-           "if not is_accepted or await asyncio.shield(is_logged):", "if True:"),
+           "if not is_accepted or await asyncio.shield(is_kept):", "if True:"),
     Mutant("a_lost_sum_counts_as_logged", COORDINATOR,
            "self._settle(round_.global_step, is_logged=False)",
            "self._settle(round_.global_step, is_logged=True)"),

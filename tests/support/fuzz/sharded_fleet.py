@@ -50,7 +50,7 @@ class Strangers:
 
     def __init__(self, fleet: Scripted, channels: list[grpc.aio.Channel], counts: Counts) -> None:
         self.fleet, self._channels, self._counts = fleet, channels, counts
-        self._group, self._seed = fleet.engine.shards.group, fleet.engine.updates.versions()
+        self._group, self._seed = fleet.engine.fragments.group, fleet.engine.updates.versions()
 
     async def round(self, rng: random.Random) -> None:
         """Sends a batch of calls while a round pulls, then completes it. Raises FaultError."""

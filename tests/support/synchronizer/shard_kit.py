@@ -112,9 +112,9 @@ class Replica:
         return node.assembled.engine if node and node.assembled else None
 
     async def restart_shard(self, number, **changes):
-        group = self.engine.shards.group
+        group = self.engine.fragments.group
         await self.stop_shard(number)
-        await until(lambda: self.engine.shards.group is not group)
+        await until(lambda: self.engine.fragments.group is not group)
         self.start_shard(number, **changes)
         await self.serves()
 
@@ -130,7 +130,7 @@ class Replica:
         def is_serving():
             if self.serving.done():
                 self.serving.result()
-            return self.engine and (not self.addresses or self.engine.shards.group)
+            return self.engine and (not self.addresses or self.engine.fragments.group)
 
         await until(is_serving)
 

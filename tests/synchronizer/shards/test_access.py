@@ -114,7 +114,7 @@ async def test_invalid_ranges_refuse_the_push_and_leave_the_shards_serving(
     tmp_path, mistake, reason
 ):
     async with scripted(tmp_path, 2) as fleet:
-        group = fleet.engine.shards.group
+        group = fleet.engine.fragments.group
         header, ranges = fleet.encoded(0, await fleet.pulled())
         part = ranges.parts[1]
         if mistake == "count":
@@ -128,7 +128,7 @@ async def test_invalid_ranges_refuse_the_push_and_leave_the_shards_serving(
         assert ((await answer).outcome, (await answer).reason) == (REFUSED, reason)
         rounds = [fleet.replica.shard(number).session.rounds for number in range(2)]
         await until(lambda: not any(x._expected for x in rounds))
-        assert fleet.engine.shards.group is group
+        assert fleet.engine.fragments.group is group
 
 
 @pytest.mark.integration
@@ -137,7 +137,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
     mutator, codes = Mutator(random.Random(1)), set()
     with errors_logged() as log:
         async with scripted(tmp_path, 2, settings_for(codec_down="int4")) as fleet:
-            group, seed = fleet.engine.shards.group, fleet.engine.updates.version(1)
+            group, seed = fleet.engine.fragments.group, fleet.engine.updates.version(1)
             await fleet.round()
             part, newest = group.ranges(1)[0], fleet.engine.updates.version(1)
             fetch = range_request("a", 1, part, seed, newest)
@@ -158,7 +158,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
             rounds.settings = fleet.settings
             pushes = [await fleet.push(index, pull) for index in range(2)]
             assert [(await x).outcome for x in pushes] == [ACCEPTED] * 2
-            assert fleet.engine.shards.group is group
+            assert fleet.engine.fragments.group is group
     assert log.lines == []
     assert {OK, "MALFORMED", "NOT_ASKED", "NOT_LEADING"} <= codes
     assert "INTERNAL" not in codes

@@ -47,7 +47,7 @@ async def test_lost_sum_is_never_accepted_and_its_work_counts_once(tmp_path):
         answer = await first
         assert (answer.outcome, answer.reason) == (DROPPED, Reason.UNAVAILABLE)
         await fleet.round()
-        assert fleet.engine.shards.num_sums_lost == 1
+        assert fleet.engine.fragments.num_sums_lost == 1
         assert fleet.digests() == await undisturbed(tmp_path, 1)
 
 
@@ -133,7 +133,7 @@ async def test_wrong_stores_are_refused_and_lose_nothing(tmp_path, mistake, reas
 
 async def test_shard_serves_one_synchronizer_at_a_time(tmp_path):
     async with scripted(tmp_path / "store", 2) as fleet:
-        group, other = fleet.engine.shards.group, Replica(tmp_path / "other", 1)
+        group, other = fleet.engine.fragments.group, Replica(tmp_path / "other", 1)
         other.addresses = fleet.replica.addresses
         other.start_synchronizer()
         try:
@@ -143,4 +143,4 @@ async def test_shard_serves_one_synchronizer_at_a_time(tmp_path):
         finally:
             await other.stop_synchronizer()
         await fleet.round()
-        assert fleet.engine.shards.group is group
+        assert fleet.engine.fragments.group is group

@@ -122,7 +122,7 @@ async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_pa
 
 async def test_shards_keep_only_what_retained_and_pinned_versions_need(tmp_path):
     async with scripted(tmp_path, 2, settings_for(retained_updates=1)) as fleet:
-        shards, seed = fleet.engine.shards, fleet.engine.updates.versions()
+        shards, seed = fleet.engine.fragments, fleet.engine.updates.versions()
 
         def oldest():
             return min(file.position.global_step for file in files_in(tmp_path) if file)

@@ -124,7 +124,7 @@ def test_draft_without_a_commit_never_counts_and_is_removed(restarts, store, tmp
 
 @pytest.mark.asyncio
 async def test_leader_writes_a_gradient_once_and_ahead_of_its_commit(tmp_path, monkeypatch):
-    monkeypatch.setattr("synchronizer_server.fragments.commits._MIN_AHEAD_BYTES", 0)
+    monkeypatch.setattr("synchronizer_server.leader.local_fragments._MIN_AHEAD_BYTES", 0)
     finished, finish = [], files.Draft.finish
     monkeypatch.setattr(files.Draft, "finish", lambda *x: finished.append(finish(*x)))
     settings = make_settings(num_learners=1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Sequence
 from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force
@@ -20,16 +20,22 @@ from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
-from decoupled_diloco.values.versions import Version
-from synchronizer_server.core import effects as fx
+from decoupled_diloco.v1.synchronizer_pb2 import PushResponse
+from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
+from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.updates import Update
+from synchronizer_server.fragments.rebasing import update_from
+from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.shards.group import LOST, RETRY_S, Group, RangedPush, Shards
+from synchronizer_server.leader.fragments import Handle, Spawn
+from synchronizer_server.leader.shard_pushes import ShardPushes
+from synchronizer_server.leader.shard_updates import whole_update
+from synchronizer_server.runner import completed
+from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
 
@@ -39,39 +45,45 @@ _CONNECTING: Final = "connecting to the shards"
 _LOGGED: Final = (RoundState.MERGED, RoundState.PERSISTING)
 
 
-class ShardCoordinator:
-    """The leader's use of its shards during one term.
-
-    Args:
-        deps: the engine's components.
-        shards: the shards.
-        handle: feeds an event to the core.
+class ShardedFragments:
+    """The `Fragments` of a synchronizer with shards.
 
     Attributes:
         group: the connection to the shards; None while they do not all serve.
-        pushes: the pushes that the shards expect.
-        update_bytes: by fragment, the size of its newest update.
-        must_step_down: set when the standby should lead instead, or this replica cannot.
-        num_sums_lost: rounds whose pushes had to be collected again.
-        relaying: held while a whole fragment passes through the leader, which bounds its memory.
     """
 
     def __init__(
-        self, deps: Dependencies, shards: Shards, handle: Callable[[ev.Event], object]
+        self, deps: Dependencies, shards: Shards, codecs: AutoCodecs, handle: Handle, spawn: Spawn
     ) -> None:
-        self._deps, self.shards, self._handle = deps, shards, handle
+        self._deps, self._shards, self._codecs = deps, shards, codecs
+        self._handle, self._spawn = handle, spawn
         self.group: Group | None = None
-        self.pushes: dict[PendingPush, RangedPush] = {}
-        self.update_bytes: dict[int, int] = {}
+        self.ranges = ShardPushes(deps, self.connected, handle)
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
-        self.relaying = asyncio.Lock()
+        self._update_bytes: dict[int, int] = {}
+        self._relaying = asyncio.Lock()  # only one whole fragment is put together at a time
         self._run: tuple[RunDescription, Layout] | None = None
         self._serving = asyncio.Event()
         self._outcomes: dict[int, asyncio.Future[bool]] = {}
         self._pinned: tuple[Version, ...] = ()
         self._gathering: asyncio.Task[None] | None = None
         self._changes = ChangeLogger(logger)
+
+    @property
+    def addresses(self) -> Sequence[str]:
+        """See `Fragments`."""
+        return self._shards.advertised
+
+    @property
+    def can_damp(self) -> bool:
+        """See `Fragments`."""
+        return self._shards.can_damp
+
+    @property
+    def is_serving(self) -> bool:
+        """See `Fragments`."""
+        return self.group is not None
 
     # -- the connection ---------------------------------------------------------------------------
 
@@ -82,10 +94,15 @@ class ShardCoordinator:
             self._describe(self.group)
 
     def start(self) -> None:
-        """Holds the rounds back until `run` has connected."""
+        """Holds the rounds back until the shards are connected."""
         self._handle(ev.ShardsChanged(problem=_CONNECTING))
+        self._spawn(self._stay_connected())
 
-    async def run(self) -> None:
+    def check_serving(self) -> None:
+        """See `Fragments`."""
+        self.connected()
+
+    async def _stay_connected(self) -> None:
         """Connects to the shards, again after every loss. Runs until cancelled.
 
         Raises:
@@ -93,7 +110,7 @@ class ShardCoordinator:
         """
         while True:
             try:
-                async with self.shards.connect() as group:
+                async with self._shards.connect() as group:
                     await self._resume(group)
                     error = await asyncio.shield(group.lost)
             except DilocoError as caught:
@@ -136,7 +153,7 @@ class ShardCoordinator:
         self._describe(group)
         self.group, group.on_lost = group, self._pause
         self._serving.set()
-        self._log_change("", f"all {len(self.shards)} shards serve", logging.INFO)
+        self._log_change("", f"all {len(self._shards)} shards serve", logging.INFO)
         self._handle(ev.ShardsChanged(problem=""))
         if self._deps.replicas is not None:
             self._deps.replicas.barrier.shards_changed(are_serving=True)
@@ -170,30 +187,49 @@ class ShardCoordinator:
 
     # -- pushes -----------------------------------------------------------------------------------
 
-    def on_pull(self, global_step: int) -> list[str]:
-        """Notes that a round pulls, and returns the addresses for its pushes."""
+    async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
+        """See `Fragments`."""
+        await self.ranges.store_seed(key, *await self.ranges.cut(key.fragment, FULL_CODEC, payload))
+
+    def on_pull(self, global_step: int) -> None:
+        """See `Fragments`."""
         if global_step not in self._outcomes:
             self._outcomes[global_step] = asyncio.Future()
-        return self.shards.advertised
 
-    def outcome(self, global_step: int) -> asyncio.Future[bool] | None:
-        """Returns whether a round's current sum gets logged; None if the round has none."""
-        return self._outcomes.get(global_step)
+    async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
+        """See `Fragments`."""
+        fragment, codec = transfer.key.fragment, transfer.encoding.codec
+        encodings, payloads = await self.ranges.cut(fragment, codec, payload)
+        self._spawn(self.ranges.validate(transfer, encodings, lambda _: None, payloads))
 
     def forget(self, transfer: PendingPush) -> None:
-        """Frees a push that is left out."""
-        if (push := self.pushes.pop(transfer, None)) is not None and self.group is not None:
+        """See `Fragments`."""
+        push = self.ranges.expected.pop(transfer, None)
+        if push is not None and self.group is not None:
             self.group.forget(push)
 
-    def add(self, transfer: PendingPush, weight: float, base: Version | None, age: int) -> None:
-        """Adds an accepted push to its round. ``base`` is its base if that is not the newest."""
+    def add(
+        self,
+        transfer: PendingPush,
+        answer: PushResponse,
+        *,
+        weight: float,
+        base: Version | None,
+        age: int,
+    ) -> None:
+        """See `Fragments`."""
         key, order = transfer.key, pb.AddRange(weight=weight, age=age)
+        assert key.global_step in self._outcomes, "the round has pulled"
         if base is not None:
-            newest = self._deps.committer.updates.newest_update(key.fragment)
-            assert newest is not None, "the fragment has an older version"
             order.base.CopyFrom(version_to(self._deps.core.state.lineage.own(key.fragment, base)))
-            order.base_is_previous = newest.base is not None and newest.base.digest == base.digest
-        self.connected().add(self.pushes.pop(transfer), key.global_step, order)
+            update = update_from(self._deps.committer.updates, key.fragment, base)
+            order.base_is_previous = update is not None
+        self.connected().add(self.ranges.expected.pop(transfer), key.global_step, order)
+        transfer.settle(answer)
+
+    def is_kept(self, global_step: int) -> asyncio.Future[bool]:
+        """Completes once the shards have logged a round's current sum, or have lost it."""
+        return self._outcomes.get(global_step) or completed(True)
 
     def _settle(self, global_step: int, *, is_logged: bool) -> None:
         if (outcome := self._outcomes.pop(global_step, None)) is not None:
@@ -202,34 +238,36 @@ class ShardCoordinator:
     # -- commits ----------------------------------------------------------------------------------
 
     async def merge(
-        self,
-        group: Group | None,
-        effect: fx.MergeRound,
-        chosen: str,
-        *,
-        compress: bool,
-        damping: float,
+        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
     ) -> Merged | None:
-        """Runs the first phase on the group that holds the sum. Returns None if that is lost."""
+        """Runs the first phase. Returns None if the connection that held the sum has ended."""
+        group = self.group
         order = pb.PrepareRange(
-            global_step=effect.global_step,
-            fragment=effect.fragment,
+            global_step=global_step,
+            fragment=fragment,
             codec=chosen,
             compress=compress,
             damping=damping,
         )
         if group is None or (version := await self._prepare(group, order)) is None:
             return None
-        self._settle(effect.global_step, is_logged=True)
+        self._settle(global_step, is_logged=True)
         update = Update(
-            fragment=effect.fragment,
-            base=self._deps.committer.updates.version(effect.fragment),
+            fragment=fragment,
+            base=self._deps.committer.updates.version(fragment),
             result=version,
             codec=codec_in_force(self._deps.settings.codec_down, chosen),
-            num_elements=group.ranges(effect.fragment)[-1].stop,
+            num_elements=group.ranges(fragment)[-1].stop,
             payload=b"",
         )
-        return Merged(state=ShardedState.of(version, len(self.shards)), update=update)
+        return Merged(state=ShardedState.of(version, len(self._shards)), update=update)
+
+    async def prepare_roll_back(self, fragment: int, target: Version) -> None:
+        """See `Fragments`."""
+        await self.connected().check(fragment, target)
+
+    def cancel_roll_back(self, fragment: int) -> None:
+        """Does nothing, because the shards keep nothing for a rollback."""
 
     async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
         """Runs the first phase of a rollback, as soon as the shards serve."""
@@ -239,17 +277,17 @@ class ShardCoordinator:
         )
         while (version := await self._prepare(await self.serving(), order)) is None:
             pass
-        state = ShardedState.of(version, len(self.shards))
+        state = ShardedState.of(version, len(self._shards))
         return Merged(state=state, update=Update.full(fragment, version, state.published))
 
     async def _prepare(self, group: Group, order: pb.PrepareRange) -> Version | None:
         prepared = await group.prepare(order)
         if prepared is None or group is not self.group:
             return None  # the group has ended, which paused the rounds
-        self.update_bytes[order.fragment] = prepared.update_bytes
+        self._update_bytes[order.fragment] = prepared.update_bytes
         return Version(self._deps.claim.term, order.global_step, prepared.digest)
 
-    async def commit(self, record: RoundRecord) -> None:
+    async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
         """Runs the second phase. The round may be published once this returns."""
         while True:
             group = await self.serving()
@@ -260,7 +298,30 @@ class ShardCoordinator:
             else:
                 return
 
-    # -- snapshots --------------------------------------------------------------------------------
+    # -- readers ----------------------------------------------------------------------------------
+
+    async def updates_for(
+        self, fragment: int, held: Version | None, kind: DigestKind
+    ) -> Sequence[tuple[Update, Version]]:
+        """See `Fragments`. Returns none, after a pause, if a shard is missing or has moved on."""
+        try:
+            async with self._relaying:
+                update = await whole_update(
+                    self.connected(),
+                    self._deps.committer,
+                    self._codecs,
+                    fragment,
+                    held=held,
+                    kind=kind,
+                )
+        except DilocoError:
+            await asyncio.sleep(RETRY_S)
+            return []
+        return [update]
+
+    def update_bytes(self, newest: Update) -> int:
+        """See `Fragments`."""
+        return self._update_bytes[newest.fragment]
 
     def pin(self, cut: Cut) -> asyncio.Task[None]:
         """Starts to copy a cut from the shards into its snapshot, one fragment at a time."""

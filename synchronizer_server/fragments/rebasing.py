@@ -1,0 +1,43 @@
+"""Moves a push from an older base onto the published version, on the leader or on a shard."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.kernels import Floats, Vector
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.merger import difference
+from synchronizer_server.fragments.updates import Update, UpdateHistory
+
+logger = logging.getLogger(__name__)
+
+
+def update_from(updates: UpdateHistory, fragment: int, base: Version) -> Update | None:
+    """Returns the newest update of a fragment if it builds on ``base``, an older version."""
+    newest = updates.newest_update(fragment)
+    assert newest is not None, "the fragment has an older version"
+    return newest if newest.base is not None and newest.base.digest == base.digest else None
+
+
+def shift_to(
+    published: Floats,
+    read_base: Callable[[], FragmentState],
+    read_update: Callable[[], Vector] | None,
+) -> Vector | None:
+    """Returns the shift for `Merger.add`, or None if its files are damaged. It blocks.
+
+    Args:
+        published: the published copy, fp32 [n].
+        read_base: rebuilds the push's base.
+        read_update: returns the update from that base, if `update_from` found one. It must then be
+            used, because the difference of the two copies has other bits.
+    """
+    try:
+        return read_update() if read_update else difference(published, read_base().published)
+    except DilocoError as error:
+        # The push is accepted, and this process may hold the only intact copy of the run.
+        logger.error("a push is merged without being rebased: %s", error)
+        return None

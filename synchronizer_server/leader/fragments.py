@@ -1,0 +1,159 @@
+"""The leader's interface to the tensors of its run, wherever they are held."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Protocol
+
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.fragments.merger import Merged
+from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.updates import Update
+from synchronizer_server.leader.shard_pushes import ShardPushes
+from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.logs import Cut
+
+Handle = Callable[[ev.Event], object]
+"""Feeds an event to the core."""
+
+Spawn = Callable[[Coroutine[object, object, object]], object]
+"""Starts a task that ends with the term."""
+
+
+class Fragments(Protocol):
+    """Holds the fragments for one term: `LocalFragments` or `ShardedFragments`.
+
+    A push goes through `stage` and `add`. Its round then goes through `merge`, gets its record from
+    the `Committer`, and is published after `commit`.
+
+    Attributes:
+        must_step_down: set when a standby should lead, because the fragments are out of reach.
+        num_sums_lost: rounds whose pushes had to be collected again.
+    """
+
+    must_step_down: asyncio.Event
+    num_sums_lost: int
+
+    @property
+    def addresses(self) -> Sequence[str]:
+        """Where learners send and fetch ranges; empty if the leader takes whole fragments."""
+
+    @property
+    def can_damp(self) -> bool:
+        """Whether `merge` applies its ``damping``."""
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the fragments can be read and merged now."""
+
+    @property
+    def ranges(self) -> ShardPushes:
+        """Takes pushes that come in ranges. Raises DilocoError MALFORMED without `addresses`."""
+
+    # -- the term ---------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Starts the background work of the term."""
+
+    def check_serving(self) -> None:
+        """Raises DilocoError UNAVAILABLE, with the cause, unless `is_serving`."""
+
+    def begin(self, description: RunDescription, layout: Layout) -> None:
+        """Sets the run, once its layout is known."""
+
+    def close(self) -> None:
+        """Ends the term."""
+
+    # -- pushes -----------------------------------------------------------------------------------
+
+    async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
+        """Keeps a fragment's initial weights, unless another learner has taken over the seeding.
+
+        Raises:
+            DilocoError: the payload is invalid; UNAVAILABLE.
+        """
+
+    def on_pull(self, global_step: int) -> None:
+        """Notes that a round asks for a push."""
+
+    async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
+        """Validates a whole payload. The core gets the result as an event, possibly later.
+
+        Raises:
+            DilocoError: the payload is invalid.
+        """
+
+    def forget(self, transfer: PendingPush) -> None:
+        """Frees a push that is left out."""
+
+    def add(
+        self,
+        transfer: PendingPush,
+        answer: pb.PushResponse,
+        *,
+        weight: float,
+        base: Version | None,
+        age: int,
+    ) -> None:
+        """Adds a staged push to the sum of its round, and settles it with ``answer``.
+
+        The order of the calls is the order of the sum. ``base`` is the push's base if that is not
+        the published version. For ``age``, see `Merger.age_of`.
+        """
+
+    def is_kept(self, global_step: int) -> asyncio.Future[bool]:
+        """Completes once a round's current sum is safe, or with False if it is lost."""
+
+    # -- rounds -----------------------------------------------------------------------------------
+
+    async def merge(
+        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
+    ) -> Merged | None:
+        """Takes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
+
+    async def prepare_roll_back(self, fragment: int, target: Version) -> None:
+        """Raises DilocoError unless a retained version can be rebuilt."""
+
+    def cancel_roll_back(self, fragment: int) -> None:
+        """Frees what `prepare_roll_back` has read."""
+
+    async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
+        """Computes a round whose result is the content of a retained version."""
+
+    async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
+        """Makes a stored record ready to be published, and as durable as the settings ask.
+
+        Args:
+            record: the newest record.
+            lacks_standby: whether the run has standbys, but none has acknowledged the record.
+        """
+
+    # -- readers ----------------------------------------------------------------------------------
+
+    async def updates_for(
+        self, fragment: int, held: Version | None, kind: DigestKind
+    ) -> Sequence[tuple[Update, Version]]:
+        """Returns the updates that bring a watcher to the published version, or none for now.
+
+        Args:
+            fragment: the fragment.
+            held: the version that the watcher holds, as the watcher names it.
+            kind: the kind of digest that the watcher checks.
+
+        Returns:
+            Each update, with its result as the watcher is to know it.
+        """
+
+    def update_bytes(self, newest: Update) -> int:
+        """Returns the size of a fragment's newest update."""
+
+    def pin(self, cut: Cut) -> asyncio.Future[None]:
+        """Starts to put a cut into its snapshot. The future may fail with a DilocoError."""
+
+    def unpin(self) -> None:
+        """Stops the work on a snapshot that has failed."""

@@ -1,0 +1,220 @@
+"""Holds and merges the fragments in the leader's own process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NoReturn
+
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.kernels import Floats
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.storage.fragment_files import LogEntry
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.core import events as ev
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.fragments.merger import Merged
+from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.rebasing import shift_to, update_from
+from synchronizer_server.fragments.updates import Update
+from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fragments import Handle, Spawn
+from synchronizer_server.runner import completed
+from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.logs import Cut
+
+logger = logging.getLogger(__name__)
+
+_MIN_AHEAD_BYTES: Final = 1 << 20
+"""A smaller gradient is written in less time than the extra sync of a write ahead takes."""
+
+
+class LocalFragments:
+    """The `Fragments` of a synchronizer without shards. Their files are in its own store."""
+
+    addresses: Final = ()
+    can_damp: Final = True
+    is_serving: Final = True
+
+    def __init__(self, deps: Dependencies, handle: Handle, spawn: Spawn) -> None:
+        self._deps, self._handle, self._spawn = deps, handle, spawn
+        self._committer, self._updates = deps.committer, deps.committer.updates
+        self._targets: dict[int, dict[Version, Floats]] = {}
+        self.must_step_down = asyncio.Event()
+        self.num_sums_lost = 0
+
+    @property
+    def ranges(self) -> NoReturn:
+        """See `Fragments`."""
+        raise malformed("a range was sent to a synchronizer without shards")
+
+    # -- the term ---------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Does nothing, because there is no connection to keep."""
+
+    def check_serving(self) -> None:
+        """Never raises."""
+
+    def begin(self, description: RunDescription, layout: Layout) -> None:
+        """Does nothing, because the committer's merger knows the layout."""
+
+    def close(self) -> None:
+        """Frees the versions that were read for rollbacks."""
+        self._targets.clear()
+
+    # -- pushes -----------------------------------------------------------------------------------
+
+    async def stage_seed(self, key: ev.PushKey, payload: memoryview) -> None:
+        """See `Fragments`."""
+        decode = partial(self._committer.merger.decode_seed, payload, key.fragment)
+        state = FragmentState.seeded(await self._deps.tensors_runner.submit(decode))
+        if self._deps.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
+            self._committer.stage_seed(key.fragment, state)
+
+    def on_pull(self, global_step: int) -> None:
+        """Does nothing, because a sum begins with its first push."""
+
+    async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
+        """See `Fragments`."""
+        key, codec = transfer.key, transfer.encoding.codec
+        decode = partial(self._committer.merger.decode, codec, payload, key.fragment)
+        vector, norm = await self._deps.tensors_runner.submit(decode)
+        # If the push was answered during decoding, its key may already belong to a later push.
+        if not transfer.answer.done():
+            transfer.vector = vector
+            self._handle(ev.PushStaged(key=key, norm=norm))
+
+    def forget(self, transfer: PendingPush) -> None:
+        """Does nothing, because a push frees its payload when it is settled."""
+
+    def add(
+        self,
+        transfer: PendingPush,
+        answer: pb.PushResponse,
+        *,
+        weight: float,
+        base: Version | None,
+        age: int,
+    ) -> None:
+        """See `Fragments`."""
+        (_, _, global_step, fragment), vector = transfer.key, transfer.vector
+        assert vector is not None, "a staged push is decoded"
+        state = self._updates.state(fragment)
+        update = None if base is None else update_from(self._updates, fragment, base)
+
+        def add() -> None:
+            shift = None
+            if base is not None:
+                read_base = partial(self._committer.store.state_at, fragment, base)
+                shift = shift_to(state.published, read_base, update.vector if update else None)
+            self._committer.merger.add(
+                global_step, fragment, vector, weight, shift=shift, momentum=state.momentum, age=age
+            )
+
+        async def settle(added: asyncio.Future[None]) -> None:
+            await added
+            transfer.settle(answer)
+
+        self._spawn(settle(self._deps.tensors_runner.submit(add)))
+
+    def is_kept(self, global_step: int) -> asyncio.Future[bool]:
+        """Completes at once, because a sum is lost only with the term."""
+        return completed(True)
+
+    # -- rounds -----------------------------------------------------------------------------------
+
+    async def merge(
+        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
+    ) -> Merged:
+        """See `Fragments`."""
+        base, state = self._updates.version(fragment), self._updates.state(fragment)
+        merger = self._committer.merger
+        return await self._deps.tensors_runner.submit(
+            lambda: merger.merge(
+                global_step,
+                fragment,
+                base,
+                state,
+                chosen=chosen,
+                compress=compress,
+                gradient=merger.take_sum(global_step, damping),
+                on_gradient=partial(self._write_ahead, fragment),
+            )
+        )
+
+    def _write_ahead(self, fragment: int, entry: LogEntry) -> None:
+        """Lets the store write a large gradient during the outer step. Runs in the tensor job."""
+        if len(entry.step.gradient) >= _MIN_AHEAD_BYTES:
+            self._committer.store.write_ahead(fragment, entry)
+
+    async def prepare_roll_back(self, fragment: int, target: Version) -> None:
+        """Reads a retained version, so that `roll_back` does not depend on its files."""
+        copy = await self._older_copy(fragment, target)
+        self._targets.setdefault(fragment, {})[target] = copy
+
+    def cancel_roll_back(self, fragment: int) -> None:
+        """See `Fragments`."""
+        self._targets.pop(fragment, None)
+
+    async def roll_back(self, global_step: int, fragment: int, target: Version) -> Merged:
+        """See `Fragments`."""
+        prepared = self._targets.pop(fragment, {}).get(target)
+        copy = await self._older_copy(fragment, target) if prepared is None else prepared
+        roll_back = partial(self._committer.merger.roll_back, global_step, fragment, copy)
+        return await self._deps.tensors_runner.submit(roll_back)
+
+    async def _older_copy(self, fragment: int, version: Version) -> Floats:
+        rebuild = partial(self._committer.store.state_at, fragment, version)
+        return (await self._deps.tensors_runner.submit(rebuild)).published
+
+    async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
+        """See `Fragments`. A failed sync is only logged: the record survives a process crash."""
+        if lacks_standby:
+            try:
+                await self._committer.store_runner.submit(self._committer.store.flush)
+            except DilocoError as error:
+                logger.warning("the newest rounds would not survive a power cut: %s", error)
+
+    # -- readers ----------------------------------------------------------------------------------
+
+    async def updates_for(
+        self, fragment: int, held: Version | None, kind: DigestKind
+    ) -> Sequence[tuple[Update, Version]]:
+        """See `Fragments`. SHA-256 is computed only for the watchers that need it."""
+        updates = self._updates
+        if held is not None:
+            if updates.version(fragment).may_equal(held):
+                await self._compute_digest(fragment, DigestKind.of(held.digest))
+            held = updates.resolve(fragment, held)
+        plan, full = updates.plan(fragment, held), updates.full(fragment)
+        if kind is DigestKind.XXH3 or not plan:
+            return [(x, x.result) for x in plan]
+        digest = await self._compute_digest(fragment, kind)
+        newest = Version(full.result.term, full.result.global_step, digest)
+        results = [updates.translate(fragment, x.result, kind) for x in plan[:-1]]
+        known = [x for x in (*results, newest) if x is not None]
+        return list(zip(plan, known, strict=True)) if len(known) == len(plan) else [(full, newest)]
+
+    async def _compute_digest(self, fragment: int, kind: DigestKind) -> bytes:
+        """Returns a digest of the version that is published now."""
+        state = self._updates.state(fragment)
+        if kind not in state.digests:
+            await self._committer.digest_runner.submit(partial(state.digest, kind))
+        return state.digests[kind]
+
+    def update_bytes(self, newest: Update) -> int:
+        """See `Fragments`."""
+        return len(newest.payload)
+
+    def pin(self, cut: Cut) -> asyncio.Future[None]:
+        """See `Fragments`."""
+        return self._committer.snapshot_runner.submit(partial(self._committer.store.pin, cut))
+
+    def unpin(self) -> None:
+        """Does nothing, because the snapshot is dropped on the same runner after `pin`."""

@@ -1,0 +1,24 @@
+"""When a log is replaced by a whole state. The rules apply to fragments and to their ranges."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_STATE_BYTES_PER_ELEMENT: Final = 12
+
+
+def is_checkpoint_due(
+    fragment: int, global_step: int, *, log_length: int, num_fragments: int, every: int
+) -> bool:
+    """Whether to checkpoint a version that ``log_length`` entries separate from its checkpoint.
+
+    Fragments take turns, so that every full sync writes the same share of the model. A fragment
+    that has missed its turn is due once its log is longer than ``every``.
+    """
+    is_turn = (global_step // num_fragments + fragment) % every == 0
+    return log_length > 0 and (is_turn or log_length > every)
+
+
+def max_catch_up_bytes(num_elements: int) -> int:
+    """Returns the most log bytes with which a standby catches up. Beyond, the state is smaller."""
+    return _STATE_BYTES_PER_ELEMENT * num_elements
