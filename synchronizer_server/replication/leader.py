@@ -10,7 +10,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import Final, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import UNNEGOTIATED, agree, spoken_from
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import held_from, malformed
 from decoupled_diloco.settings import RunSettings
@@ -27,6 +26,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.shipping import Messages, Shipper
+from synchronizer_server.rpc.compatibility import StandbySupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -88,7 +88,7 @@ class ReplicationLeader:
         self._claim = claim
         self._settings = settings
         self._events = events
-        self._heard = heard
+        self._accept_claim = heard
         self._key = key
         self._runner = runner
         self._description: RunDescription | None = None
@@ -98,7 +98,7 @@ class ReplicationLeader:
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
         self._limits = StreamLimits(refusals)
-        self._says = ChangeLogger(logger)
+        self._changes = ChangeLogger(logger)
         self.num_unproven = 0
         self.has_old_standby = False
         """Whether a standby of release 0.1.0 has connected in this term."""
@@ -155,11 +155,11 @@ class ReplicationLeader:
         nonce = new_nonce()
         yield challenge_message(self._claim, nonce)
         hello = await self._hello(requests)
-        handshake, protocol = self._proven(hello, nonce), self._agree(hello)
-        outbox = self._open(hello, protocol)
+        handshake, support = self._authenticate(hello, nonce), StandbySupport.of(hello)
+        outbox = self._open(hello, support)
         reader = asyncio.ensure_future(self._read(outbox, requests))
         try:
-            messages = self._messages(outbox, handshake, keeps_buffers=hello.keeps_buffers)
+            messages = self._messages(outbox, handshake, support)
             async with contextlib.aclosing(messages):
                 async for message in messages:
                     yield message
@@ -176,7 +176,7 @@ class ReplicationLeader:
             raise malformed("a replication stream does not begin with a hello")
         return first.hello
 
-    def _proven(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
+    def _authenticate(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
         """Checks that who says hello holds our key; nothing is kept of anybody else."""
         standby_id = check_id(hello.standby_id, "standby_id")
         self._check_run(hello.run_id)
@@ -188,7 +188,7 @@ class ReplicationLeader:
         )
         if not handshake.proves_standby(hello.proof, self._key):
             self.num_unproven += 1
-            self._says.log(
+            self._changes.log(
                 "hello", "BAD_CLAIM",
                 f"standby {standby_id} does not prove that it holds the key of this run; it is "
                 "refused, as is any other standby without the key",
@@ -201,17 +201,9 @@ class ReplicationLeader:
             )
         return handshake
 
-    def _agree(self, hello: pb.ReplicateHello) -> int:
-        """The version of the protocol that is spoken with a standby from now on."""
-        theirs = spoken_from(
-            hello.protocol_version, hello.newest_protocol_version, fallback=UNNEGOTIATED
-        )
-        protocol = agree(theirs, us="the leader", them=f"standby {hello.standby_id}")
-        self._says.log(hello.standby_id, "protocol", f"{hello.standby_id}: protocol {protocol}")
-        return protocol
-
-    def _open(self, hello: pb.ReplicateHello, protocol: int) -> Outbox:
-        standby_id = hello.standby_id
+    def _open(self, hello: pb.ReplicateHello, support: StandbySupport) -> Outbox:
+        standby_id, protocol = hello.standby_id, support.protocol
+        self._changes.log(standby_id, "protocol", f"{standby_id}: protocol {protocol}")
         self._check_claim(claim_from(hello.claim))
         if self._error is not None:
             raise self._error
@@ -230,10 +222,10 @@ class ReplicationLeader:
         num_fragments = len(self._newest.record.versions) if self._newest is not None else 0
         held = held_from(hello.held, num_fragments)
         outbox = Outbox(
-            standby_id, held, behind=self._newest is not None, applies_log=hello.applies_log
+            standby_id, held, behind=self._newest is not None, applies_log=support.applies_log
         )
         self._outboxes[standby_id], self.protocols[standby_id] = outbox, protocol
-        self.has_old_standby |= not hello.keeps_buffers
+        self.has_old_standby |= not support.keeps_buffers
         self._events.connected(standby_id)
         return outbox
 
@@ -246,7 +238,7 @@ class ReplicationLeader:
             )
 
     def _check_claim(self, claim: Claim) -> None:
-        if claim.term and not self._heard(claim):
+        if claim.term and not self._accept_claim(claim):
             raise DilocoError(
                 Reason.BAD_CLAIM,
                 "the claim of leadership in the hello is not signed with the key of this run; "
@@ -276,10 +268,10 @@ class ReplicationLeader:
             outbox.close()
 
     async def _messages(
-        self, outbox: Outbox, handshake: Handshake, *, keeps_buffers: bool
+        self, outbox: Outbox, handshake: Handshake, support: StandbySupport
     ) -> AsyncGenerator[pb.ReplicateResponse, None]:
-        described, protocol = self._description, self.protocols[outbox.standby_id]
-        say = functools.partial(
+        described, protocol = self._description, support.protocol
+        describe_run = functools.partial(
             run_message,
             self._claim,
             settings=self._settings,
@@ -287,24 +279,28 @@ class ReplicationLeader:
             protocol=protocol,
             shard_addresses=self._shard_addresses,
         )
-        yield say(description=described)
+        yield describe_run(description=described)
         shipper = Shipper(
             self._claim,
             self._runner,
             self._known,
             self._damaged,
             protocol=protocol,
-            applies_log=outbox.applies_log,
+            applies_log=support.applies_log,
         )
         sent_buffers = None
         while not outbox.closed:
             if described is not self._description:
                 described = self._description
-                yield say(description=described)
+                yield describe_run(description=described)
             if (in_sync := outbox.take_state()) is not None:
                 yield state_message(in_sync=in_sync)
             # Ahead of the next record: a standby that has the seed has the initial buffers.
-            if keeps_buffers and self._buffers is not None and self._buffers is not sent_buffers:
+            if (
+                support.keeps_buffers
+                and self._buffers is not None
+                and self._buffers is not sent_buffers
+            ):
                 sent_buffers = self._buffers
                 for part in sent_buffers.messages():
                     yield pb.ReplicateResponse(buffers=part)

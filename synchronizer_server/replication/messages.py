@@ -8,7 +8,7 @@ Each of these is a header and chunks of at most 1 MiB.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.codecs import (
@@ -28,6 +28,7 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
+from synchronizer_server.rpc.compatibility import comparable_settings, settings_as_text
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.run_layout import settings_for
 
@@ -90,7 +91,9 @@ def run_message(
     run = pb.ReplicateRun(
         claim=claim.to_proto(),
         description_json="" if description is None else canonical_json(description),
-        settings_json=canonical_json(_settings_text(settings_for(description, settings), protocol)),
+        settings_json=canonical_json(
+            settings_as_text(settings_for(description, settings), protocol)
+        ),
         proof=proof,
         protocol_version=protocol,
         takes_progress=True,
@@ -153,51 +156,21 @@ def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
     return EncodedTensor(header=pb.ReplicateResponse(tensor=header), payload=step.gradient)
 
 
-_SETTINGS_SINCE_RELEASE: Final = (
-    "error_feedback_decay",
-    "outer_tile",
-    "loss_tolerance",
-    "stall_after_s",
-)
-"""Settings that release 0.1.0 does not know. They are sent only if they differ from the default."""
-
-
-def _settings_text(settings: RunSettings, protocol: int) -> dict[str, object]:
-    """Settings by name, as text: an infinity has no place in JSON."""
-    told = asdict(settings)
-    # An older standby refuses what it does not know: rightly so only where the run uses it.
-    unknown = ("error_feedback", "outer_optimizer") if protocol == UNNEGOTIATED else ()
-    for name in (*unknown, *_SETTINGS_SINCE_RELEASE):
-        if told[name] == getattr(RunSettings(), name):
-            del told[name]
-    return {name: str(value) for name, value in told.items()}
-
-
 # -- the standby's side ---------------------------------------------------------------------------
 
 
 def check_settings(text: str, settings: RunSettings, leader: Spoken) -> None:
     """Compares the leader's settings with ours.
 
-    A newer leader may know settings that are not known here. An older one may know fewer: those
-    must stand here as they do without being set, or a take-over would change the run.
-
     Args:
         text: the leader's settings, a JSON object.
-        settings: ours.
-        leader: versions of the protocol that the leader speaks.
+        settings: the standby's settings.
+        leader: the leader's protocol versions.
 
     Raises:
         DilocoError: MALFORMED; UsageError CONFIG_CONFLICT, naming the settings that differ.
     """
-    omitted = {name: str(getattr(RunSettings(), name)) for name in _SETTINGS_SINCE_RELEASE}
-    theirs = omitted | _json_object(text, "settings of the run")
-    mine = omitted | _settings_text(settings, ours().newest)
-    if leader.newest > ours().newest:
-        theirs = {name: value for name, value in theirs.items() if name in mine}
-    elif leader.newest < ours().newest:
-        unset = _settings_text(RunSettings(run_id=settings.run_id), ours().newest)
-        theirs = {**unset, **theirs}
+    mine, theirs = comparable_settings(settings, _json_object(text, "settings of the run"), leader)
     if settings.strategy == AUTO and "strategy" in theirs:
         mine["strategy"] = theirs["strategy"]
     different = [
