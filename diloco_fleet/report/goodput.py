@@ -1,4 +1,4 @@
-"""Goodput and uptime of a run, from the step records of its learners (paper section 6.1)."""
+"""Goodput and uptime of a run, from the step records of its learners (paper section 3.3)."""
 
 from __future__ import annotations
 

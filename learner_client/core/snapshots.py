@@ -1,4 +1,4 @@
-"""Tracks which snapshot a learner must capture, from vector clocks alone (paper section 7.3)."""
+"""Tracks which snapshot a learner must capture, from vector clocks alone (paper appendix E.2)."""
 
 from __future__ import annotations
 

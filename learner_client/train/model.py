@@ -5,7 +5,7 @@ that what is exported is an ordinary checkpoint of these.
 
 Parameters are always fp32; bf16 means autocast for the compute (see
 ``device.compute_precision``), because outer gradients against bf16 parameters lose small
-differences (paper section 12, item 12).
+differences.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Pace of the fleet: three moving averages, the grace window, and when rounds open.
 
-The grace window is Eq. 3 in section 2 of the paper.
+The grace window is Eq. 3 in section 3.2 of the paper.
 """
 
 from __future__ import annotations

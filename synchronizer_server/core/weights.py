@@ -1,4 +1,4 @@
-"""The weight of a contribution (paper section 2): quantity times quality."""
+"""The weight of a contribution (paper section 3.2): quantity times quality."""
 
 from __future__ import annotations
 

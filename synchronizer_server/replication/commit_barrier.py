@@ -151,7 +151,7 @@ class CommitBarrier:
     def lost(self, standby_id: str) -> None:
         """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING
-        logger.log(level, "standby %s is gone", standby_id)
+        logger.log(level, "standby %s has disconnected", standby_id)
         held = self._held()
         self._do(self.core.on_lost(standby_id, lease_held=held, now=self._clock()))
 

@@ -39,10 +39,10 @@ MAX_STANDBYS: Final = 8
 
 
 class StandbyEvents(Protocol):
-    """Hears of the standbys; every call returns at once."""
+    """Receives events from the standbys' streams. No method may block."""
 
     def connected(self, standby_id: str) -> None:
-        """A standby's stream is open; what it lacks is on its way."""
+        """A standby's stream has opened, and the standby is catching up."""
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         """A standby has persisted a record, and with it everything before."""
@@ -51,7 +51,7 @@ class StandbyEvents(Protocol):
         """A standby is still receiving or persisting a record."""
 
     def lost(self, standby_id: str) -> None:
-        """A standby's stream is over."""
+        """A standby's stream has ended."""
 
 
 class ReplicationLeader:
@@ -60,16 +60,16 @@ class ReplicationLeader:
     Args:
         claim: our claim of leadership, signed.
         settings: settings of the run.
-        events: hears of the standbys.
-        heard: takes a claim that a standby has heard; returns whether it is signed and of this run.
+        events: receives the streams' events.
+        heard: records a claim that a standby relays; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
-        runner: encodes tensors; not the store's, which would be held up.
-        refusals: hears of what is refused.
+        runner: encodes tensors. It is separate from the store's, so that commits do not wait.
+        refusals: records refused calls.
         shard_addresses: the leader's shards, if it has any.
 
     Attributes:
-        num_unproven: hellos of strangers: not signed with the key for the stream they came on.
-        protocols: version of the protocol that is spoken with each connected standby.
+        num_unproven: number of hellos that failed authentication.
+        protocols: the protocol version of each connected standby.
     """
 
     def __init__(
@@ -104,10 +104,10 @@ class ReplicationLeader:
         """Whether a standby of release 0.1.0 has connected in this term."""
         self.protocols: dict[str, int] = {}
 
-    # -- what is said to standbys -----------------------------------------------------------------
+    # -- messages to the standbys -----------------------------------------------------------------
 
     def describe(self, description: RunDescription) -> None:
-        """The run's description is known; before the first record."""
+        """Sets the run's description. Call it before the first `send`."""
         self._description = description
         for outbox in self._outboxes.values():
             outbox.wake()
@@ -123,18 +123,18 @@ class ReplicationLeader:
             outbox.offer(persisted)
 
     def send_buffers(self, buffers: BufferSet) -> None:
-        """Puts the newest buffers on their way to every standby that keeps them; never waits."""
+        """Queues the newest buffers for every standby that keeps them; never waits."""
         self._buffers = buffers
         for outbox in self._outboxes.values():
             outbox.wake()
 
     def notify_state(self, standby_id: str, in_sync: bool) -> None:
-        """Tells a standby where it stands."""
+        """Notifies a standby whether it is in sync."""
         if standby_id in self._outboxes:
             self._outboxes[standby_id].tell(in_sync=in_sync)
 
     def close(self, error: DilocoError) -> None:
-        """Ends every stream with this error, and refuses new ones; nobody hears of it as lost."""
+        """Ends every stream with this error and refuses new ones, without any `lost` event."""
         self._error = error
         for outbox in self._outboxes.values():
             outbox.close(error)
@@ -150,7 +150,7 @@ class ReplicationLeader:
         Raises:
             DilocoError: MALFORMED, RUN_MISMATCH, BAD_CLAIM, PROTOCOL_MISMATCH, NOT_LEADING,
                 NO_PROGRESS, TOO_MANY_STREAMS; FENCED where a later stream of the same standby took
-                its place; what `close` was given.
+                its place; or the error passed to `close`.
         """
         nonce = new_nonce()
         yield challenge_message(self._claim, nonce)
@@ -177,7 +177,7 @@ class ReplicationLeader:
         return first.hello
 
     def _authenticate(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
-        """Checks that who says hello holds our key; nothing is kept of anybody else."""
+        """Verifies that the standby holds the run's key, before any state is kept for it."""
         standby_id = check_id(hello.standby_id, "standby_id")
         self._check_run(hello.run_id)
         handshake = Handshake(
@@ -295,7 +295,7 @@ class ReplicationLeader:
                 yield describe_run(description=described)
             if (in_sync := outbox.take_state()) is not None:
                 yield state_message(in_sync=in_sync)
-            # Ahead of the next record: a standby that has the seed has the initial buffers.
+            # Buffers go first, so that a standby with the seed also has the initial buffers.
             if (
                 support.keeps_buffers
                 and self._buffers is not None

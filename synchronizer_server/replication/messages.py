@@ -42,14 +42,14 @@ class EncodedTensor:
 
     Attributes:
         header: the message that announces it.
-        payload: what its chunks carry.
+        payload: the bytes that its chunks carry.
     """
 
     header: pb.ReplicateResponse
     payload: Payload
 
     def messages(self) -> Iterator[pb.ReplicateResponse]:
-        """Header, then chunks."""
+        """Yields the header, then the chunks."""
         yield self.header
         yield from raw_messages(pb.ReplicateResponse, self.payload)
 
@@ -58,7 +58,7 @@ class EncodedTensor:
 
 
 def challenge_message(claim: Claim, nonce: bytes) -> pb.ReplicateResponse:
-    """Says who leads, and what a standby must sign."""
+    """Returns the leader's claim and the nonce that the standby must sign."""
     spoken = ours()
     challenge = pb.ReplicateChallenge(
         claim=claim.to_proto(),
@@ -78,14 +78,14 @@ def run_message(
     protocol: int = PROTOCOL_VERSION,
     shard_addresses: Sequence[str] = (),
 ) -> pb.ReplicateResponse:
-    """Describes the run; without a description before the first Join.
+    """Describes the run. The description is empty until the first learner joins.
 
     Args:
         claim: the leader's claim.
         description: description of the run, as the store keeps it.
         settings: settings of the run.
-        proof: the leader's, for this stream.
-        protocol: version of the protocol that is spoken on it.
+        proof: the leader's signature for this stream.
+        protocol: the stream's protocol version.
         shard_addresses: the leader's shards, if it has any.
     """
     run = pb.ReplicateRun(
@@ -103,7 +103,7 @@ def run_message(
 
 
 def state_message(*, in_sync: bool) -> pb.ReplicateResponse:
-    """Tells a standby where it stands."""
+    """Notifies a standby whether it is in sync."""
     return pb.ReplicateResponse(state=pb.ReplicaState(in_sync=in_sync))
 
 
@@ -130,7 +130,7 @@ def encode_tensor(
     *,
     is_fresh: bool = False,
 ) -> EncodedTensor:
-    """Encodes a vector of a state, fp32 [n], without a copy. It hashes: not for the event loop."""
+    """Encodes a vector of a state, fp32 [n], without a copy. Call it off the event loop."""
     payload = bytes_of(vector).toreadonly()
     encoding = types_pb2.Encoding(
         codec="fp32",

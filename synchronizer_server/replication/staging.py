@@ -1,4 +1,4 @@
-"""Puts a leader's records together on the standby, and validates all input."""
+"""Assembles a leader's records on the standby, and validates all input."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ class Transfer:
 
 
 class RecordStager:
-    """Puts records together from a stream of messages; holds one at a time.
+    """Assembles records from a stream of messages, one at a time.
 
     Memory is bounded by the layout: no header can claim more than the fragment has, and log entries
-    are applied as they arrive. The first message that is wrong ends the stream.
+    are applied as they arrive. The first invalid message ends the stream.
 
     Args:
         layout: the run's fragments and their sizes.
-        claim: the leader's claim, checked: every record must come under it.
+        claim: the leader's verified claim, which every record must carry.
         states: the states that log entries start from; receives each new state.
     """
 
@@ -88,10 +88,10 @@ class RecordStager:
         return 0 if self._stager is None else self._stager.num_bytes
 
     def record(self, message: pb.ReplicateRecord) -> Transfer | None:
-        """Starts a record; returns it at once where nothing comes with it.
+        """Starts a record; returns it at once if it has no tensors.
 
         Raises:
-            DilocoError: why it cannot be right.
+            DilocoError: the message is invalid or out of order.
         """
         if self._record is not None:
             raise DilocoError(
@@ -133,7 +133,7 @@ class RecordStager:
         """Starts a tensor.
 
         Raises:
-            DilocoError: why it cannot be right.
+            DilocoError: the message is invalid or out of order.
         """
         if self._record is None or self._num_due == 0:
             raise malformed("a tensor that belongs to no record")
@@ -176,10 +176,10 @@ class RecordStager:
         return (TENSOR_NAMES[0], GRADIENT) if self._is_compact else TENSOR_NAMES[:1]
 
     def chunk(self, chunk: types_pb2.Chunk) -> bool:
-        """Adds a chunk; returns True once the tensor is complete in wire format: then `decode`.
+        """Adds a chunk; returns True once the tensor is complete and ready for `decode`.
 
         Raises:
-            DilocoError: where the chunk is not the next one.
+            DilocoError: the chunk is out of order.
         """
         if self._stager is None or self._header is None:
             raise malformed("a chunk that belongs to no tensor")
@@ -190,9 +190,9 @@ class RecordStager:
         return self._stager.num_bytes == self._header.encoding.payload_bytes
 
     def decode(self) -> Transfer | None:
-        """Decodes and checks a complete tensor; returns the record where that was its last one.
+        """Decodes and checks a complete tensor; returns the record after its last tensor.
 
-        Takes a while: not for the event loop.
+        It is slow, so call it off the event loop.
 
         Raises:
             DilocoError: CORRUPT, NON_FINITE, or DIGEST_MISMATCH where a published copy is not the

@@ -28,11 +28,11 @@ Pause = Callable[[float], None]
 
 @contextlib.contextmanager
 def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
-    """Maps every ``OSError`` inside to the catalogue.
+    """Converts an ``OSError`` in the block to a ``DilocoError``.
 
     Args:
-        path: what is being worked on, for the message.
-        num_bytes: how much was to be written.
+        path: the file or directory, for the message.
+        num_bytes: size of the attempted write.
 
     Raises:
         DilocoError: ``DISK_FULL`` when there is no room, a quota or a limit on file sizes is
@@ -63,7 +63,7 @@ def write_atomic(
 ) -> None:
     """Writes a whole file under a temporary name, then renames it.
 
-    With ``sync`` the contents are on the disk before the name is; the name itself is there after
+    With ``sync`` the contents are on the disk before the name is; the name is durable after
     ``sync_directory``. When writing fails the temporary file is removed. With ``pause``, a file
     that bypasses the page cache is written in small slices.
 
@@ -97,7 +97,7 @@ def replacing(path: Path, content: bytes, *, sync: bool) -> Iterator[None]:
 
 
 class Draft:
-    """A file whose body is forced to the disk before its header is known.
+    """A file whose body is fsynced before its header is known.
 
     It has a temporary name until `finish`. A method that fails removes it.
 
@@ -223,7 +223,7 @@ def _write_all(descriptor: int, data: memoryview, pause: Pause | None) -> None:
 
 
 def sync_path(path: Path) -> None:
-    """Forces a file's contents, or a directory's names, to the disk.
+    """Fsyncs a file or a directory.
 
     Raises:
         DilocoError: as ``storage_errors``.
@@ -237,7 +237,7 @@ def sync_path(path: Path) -> None:
 
 
 def sync_all(paths: set[Path]) -> None:
-    """Forces files, then the directories that name them, to the disk."""
+    """Fsyncs files, then their directories."""
     for path in sorted(paths):
         sync_path(path)
     for directory in sorted({path.parent for path in paths}):
@@ -253,7 +253,7 @@ def make_directory(path: Path) -> None:
     with storage_errors(path):
         missing = [p for p in (path, *path.parents) if not p.exists()]
         path.mkdir(parents=True, exist_ok=True)
-    # an existing one too: whoever made it may have crashed before it was forced out
+    # Even if it exists, because its creator may have crashed before the fsync.
     for directory in {path, *missing}:
         sync_path(directory.parent)
 
@@ -272,7 +272,7 @@ def read_if_exists(path: Path) -> bytes | None:
 
 
 class WriterLock:
-    """Held by the one process that may write; the kernel drops it when that process dies.
+    """The lock of a store's only writer. The kernel releases it when that process dies.
 
     Args:
         path: the lock file; its directory exists.
@@ -309,11 +309,11 @@ class WriterLock:
         os.pwrite(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
 
     def check(self, path: Path, *others: Path) -> None:
-        """Checks that the lock is where it was taken, and the others beside it.
+        """Checks that the lock file has not been replaced, and that other files still exist.
 
         Args:
             path: the lock file.
-            others: what must be there, too.
+            others: further paths that must exist.
 
         Raises:
             DilocoError: ``STORE_REMOVED``; ``STORAGE_FAILED`` where that cannot be told.
@@ -335,7 +335,7 @@ class WriterLock:
         )
 
     def release(self) -> None:
-        """Lets the next writer in. Calling it again does nothing."""
+        """Releases the lock. Calling it again does nothing."""
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None

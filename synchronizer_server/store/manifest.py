@@ -11,14 +11,14 @@ from decoupled_diloco.values.versions import Incarnation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """What makes a snapshot complete; written last.
+    """Describes a snapshot. It is written last, and marks the snapshot as complete.
 
     Attributes:
         name: its cut.
         run_id: the run.
         group: group of fragments.
-        versions: version vector of the cut, as text: for people, the record has all of it.
-        participants: incarnation of every learner whose part belongs to it.
+        versions: the cut's versions, abbreviated for display. The record has them in full.
+        participants: incarnation of every learner whose checkpoint it includes.
         left_out: why the other learners that were live at the cut are not in it.
     """
 

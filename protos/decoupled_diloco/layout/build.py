@@ -1,4 +1,4 @@
-"""The layout: the assignment of tensors, or pieces of tensors, to fragments (paper section 4).
+"""The layout: the assignment of tensors, or pieces of tensors, to fragments (paper appendix C).
 
 Every process of a run computes the layout on its own and must get the same one, so it depends on
 nothing but the set of tensors (not their order) and the settings. ``fingerprint`` proves it.

@@ -23,7 +23,7 @@ class Role(StrEnum):
 
 
 class Strategy(StrEnum):
-    """How the tensors are spread over the fragments (paper section 4)."""
+    """How the tensors are spread over the fragments (paper appendix C)."""
 
     LAYER = "layer"
     TENSOR = "tensor"

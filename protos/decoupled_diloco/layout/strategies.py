@@ -1,4 +1,4 @@
-"""How tensors are spread over fragments: whole, by stride or size, or cut (paper section 4)."""
+"""How tensors are spread over fragments: whole, by stride or size, or cut (paper appendix C)."""
 
 from __future__ import annotations
 
