@@ -9,13 +9,13 @@ from dataclasses import replace
 from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.simulate import Mode, Outcome, simulate
+from diloco_fleet.simulation.scale.simulate import Mode, ScaleOutcome, simulate
 
 MODEL = FleetModel(chips=2.4e6)
 SHARED_SEEDS = (0, 1)
 
 
-def show(what: str, model: FleetModel, mode: Mode, num_learners: int = 16) -> Outcome:
+def show(what: str, model: FleetModel, mode: Mode, num_learners: int = 16) -> ScaleOutcome:
     outcome = simulate(model, RunSettings(num_learners=num_learners), mode=mode)
     merging, cpu_s = outcome.merging, outcome.effort.cpu_s
     print(

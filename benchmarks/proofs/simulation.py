@@ -30,7 +30,7 @@ import click
 import torch
 
 from diloco_fleet.simulation.faults import Profile
-from diloco_fleet.simulation.run import Outcome, run_seed
+from diloco_fleet.simulation.run import SimulationOutcome, run_seed
 
 CHUNK = 100
 MOST_FAILURES = 20
@@ -74,7 +74,7 @@ class Sums:
     longest_gap_s: dict[str, float] = field(default_factory=dict)
     seconds: float = 0.0
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: SimulationOutcome) -> None:
         """Takes a fleet."""
         kind = str(outcome.profile)
         self.fleets[kind] += 1
@@ -123,7 +123,9 @@ def state_path(*, has_shards: bool) -> Path:
     return STATE.with_stem(f"{STATE.stem}-shards") if has_shards else STATE
 
 
-def run_chunk(first: int, number: int, has_shards: bool) -> tuple[list[Outcome], list[str], float]:
+def run_chunk(
+    first: int, number: int, has_shards: bool
+) -> tuple[list[SimulationOutcome], list[str], float]:
     """Runs some seeds; returns what became of them, what failed, and the seconds it took."""
     began, outcomes, failures = time.monotonic(), [], []
     for seed in range(first, first + number):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from diloco_fleet.chaos.record import Record
-from diloco_fleet.chaos.sample import Progress, Sample, advance, begin
+from diloco_fleet.chaos.sample import FleetProgress, Sample, advance, begin
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import DONOR, REST, is_learner, resolve_groups, resolve_target
@@ -100,7 +100,7 @@ class Conductor:
     expired: set[str] = field(default_factory=set)
     longest_silence_s: float = 0.0
     longest_without_merging_s: float = 0.0
-    progress: Progress | None = None
+    progress: FleetProgress | None = None
     _zero_s: float = 0.0
     _restarts: Mapping[str, int] | None = None
     _started_s: float | None = None
@@ -209,7 +209,7 @@ class Conductor:
     # -- time -------------------------------------------------------------------------------------
 
     @property
-    def _seen(self) -> Progress:
+    def _seen(self) -> FleetProgress:
         assert self.progress is not None, "a sample came first"
         return self.progress
 

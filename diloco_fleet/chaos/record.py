@@ -6,7 +6,7 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from typing import Final
 
-from diloco_fleet.chaos.sample import Progress
+from diloco_fleet.chaos.sample import FleetProgress
 from diloco_fleet.chaos.scenario import TERMINATING, Fault
 from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import is_learner, is_shard, is_shard_of
@@ -39,7 +39,7 @@ class _Baseline:
     is_stale: bool
     renewed: set[str] = field(default_factory=set)
 
-    def count_from(self, seen: Progress) -> None:
+    def count_from(self, seen: FleetProgress) -> None:
         """Leaves the progress so far out of the recovery."""
         self.contributions, self.merges = dict(seen.contributions), seen.merges
 
@@ -126,7 +126,9 @@ class Record:
         """Whether the fault was injected and the fleet has not recovered."""
         return self.began_s is not None and self.recovered_s is None and not self.problem
 
-    def begin(self, targets: tuple[tuple[str, ...], ...], now_s: float, seen: Progress) -> None:
+    def begin(
+        self, targets: tuple[tuple[str, ...], ...], now_s: float, seen: FleetProgress
+    ) -> None:
         """Records the injection and the baseline for recovery."""
         self.targets, self.began_s = targets, now_s
         sample = seen.sample
@@ -149,13 +151,13 @@ class Record:
         if self.fault.at_once:
             self.healed_s = now_s
 
-    def heal(self, now_s: float, seen: Progress) -> None:
+    def heal(self, now_s: float, seen: FleetProgress) -> None:
         """Records the healing. Earlier progress does not count as recovery."""
         self.healed_s = now_s
         assert self._baseline is not None, "it has begun"
         self._baseline.count_from(seen)
 
-    def watch(self, now_s: float, seen: Progress, targeted: Set[str]) -> None:
+    def watch(self, now_s: float, seen: FleetProgress, targeted: Set[str]) -> None:
         """Checks whether the fleet has recovered.
 
         Args:
@@ -184,7 +186,7 @@ class Record:
         if self.merging_s is not None and all(back) and whole and there:
             self.recovered_s = now_s
 
-    def _contributes(self, name: str, base: _Baseline, seen: Progress) -> bool:
+    def _contributes(self, name: str, base: _Baseline, seen: FleetProgress) -> bool:
         must_rejoin = base.led or (self._terminates and name in self.affected)
         if must_rejoin and name not in base.renewed:
             learner = seen.sample.learners.get(name)
@@ -195,5 +197,5 @@ class Record:
         return seen.contributions.get(name, 0) > base.contributions.get(name, 0)
 
 
-def _left_for_good(seen: Progress) -> set[str]:
+def _left_for_good(seen: FleetProgress) -> set[str]:
     return {name for name, x in seen.sample.learners.items() if x.state in _FOR_GOOD}

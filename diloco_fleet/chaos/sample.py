@@ -61,7 +61,7 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class FleetProgress:
     """The fleet's progress since the first sample.
 
     Attributes:
@@ -85,14 +85,14 @@ class Progress:
     led: bool = False
 
 
-def begin(sample: Sample) -> Progress:
+def begin(sample: Sample) -> FleetProgress:
     """Returns the progress at the first sample."""
     incarnations = {name: seen.incarnation for name, seen in sample.learners.items()}
     led = sample.leader is not None
-    return Progress(sample=sample, merged_at_s=sample.at_s, incarnations=incarnations, led=led)
+    return FleetProgress(sample=sample, merged_at_s=sample.at_s, incarnations=incarnations, led=led)
 
 
-def advance(before: Progress, sample: Sample) -> Progress:
+def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
     """Adds a sample to the progress. Counting starts with the first sample that has a leader.
 
     A sample without a leader leaves the known state of the learners unchanged.
@@ -100,7 +100,7 @@ def advance(before: Progress, sample: Sample) -> Progress:
     old = before.sample
     if sample.leader is None:
         known = replace(sample, term=old.term, global_step=old.global_step, learners=old.learners)
-        return Progress(
+        return FleetProgress(
             sample=known,
             merged_at_s=before.merged_at_s,
             merges=before.merges,
@@ -125,7 +125,7 @@ def advance(before: Progress, sample: Sample) -> Progress:
         incarnations[name] = max(incarnations.get(name, seen.incarnation), seen.incarnation)
         stepped = max(seen.local_step - last.local_step, 0) if last is not None else 0
         steps[name] = steps.get(name, 0) + stepped
-    return Progress(
+    return FleetProgress(
         sample=sample,
         merged_at_s=sample.at_s if rose else before.merged_at_s,
         merges=before.merges + max(sample.global_step - old.global_step, 0),

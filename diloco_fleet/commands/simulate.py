@@ -21,7 +21,7 @@ from diloco_fleet.simulation.scale.availability import Availability
 from diloco_fleet.simulation.scale.baselines import BASELINES
 from diloco_fleet.simulation.scale.model import COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
-from diloco_fleet.simulation.scale.simulate import Mode, Outcome, simulate
+from diloco_fleet.simulation.scale.simulate import Mode, ScaleOutcome, simulate
 from synchronizer_server.tape.levels import TAPE_LEVELS
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
@@ -106,7 +106,7 @@ def _is_recorded(path: Path) -> bool:
     return False
 
 
-def _lines(model: FleetModel, run: RunSettings, outcome: Outcome) -> Iterator[tuple[str, str]]:
+def _lines(model: FleetModel, run: RunSettings, outcome: ScaleOutcome) -> Iterator[tuple[str, str]]:
     merging, effort = outcome.merging, outcome.effort
     size = f"{with_unit(model.chips, COUNT)} chips, M = {run.num_learners}, K = {run.quorum}"
     yield "fleet", f"{size}, {with_unit(outcome.until_s, TIME)}, seed {model.seed}"

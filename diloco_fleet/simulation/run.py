@@ -33,7 +33,7 @@ _PROFILE_WEIGHTS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class SimulationOutcome:
     """The figures of a simulation that broke no invariant.
 
     Attributes:
@@ -67,7 +67,7 @@ def run_seed(
     is_hub_lost: bool = False,
     has_shards: bool = False,
     **settings: Any,  # noqa: ANN401
-) -> Outcome:
+) -> SimulationOutcome:
     """Runs one simulation; the same arguments give the same outcome.
 
     Args:
@@ -194,11 +194,11 @@ class _FailOnLoggedException(logging.Handler):
             self._scheduler.fail(record.exc_info[1])
 
 
-def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> Outcome:
+def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> SimulationOutcome:
     leader = fleet.leader()
     engine = None if leader is None else leader.engine
     measured_h = 0.0 if engine is None else engine.totals.measured_h
-    return Outcome(
+    return SimulationOutcome(
         seed=seed,
         profile=profile,
         replication=fleet.settings.replication,

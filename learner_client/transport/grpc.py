@@ -16,7 +16,7 @@ from decoupled_diloco.rpc.channel import (
 )
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
-from learner_client.transport.rotating import Link, RotatingConnection
+from learner_client.transport.rotating import ChannelStubs, RotatingConnection
 from learner_client.transport.stripes import ExtraConnections
 
 T = TypeVar("T")
@@ -131,7 +131,7 @@ class GrpcTransport:
         await self._bulk.aclose()
         await self.extras.aclose()
 
-    async def _greet(self, call: Callable[[Link], Awaitable[T]]) -> T:
+    async def _greet(self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
         """Makes a call that synchronizers of every version and role implement."""
         try:
             return await self._control.ask(call)

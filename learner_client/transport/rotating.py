@@ -27,7 +27,7 @@ _CLOSED: Final = "the connection was closed"
 
 
 @dataclass(slots=True, eq=False)
-class Link:
+class ChannelStubs:
     """A gRPC channel and its stubs.
 
     Attributes:
@@ -87,10 +87,10 @@ class RotatingConnection:
         self._purpose = purpose
         self._security = security
         self._examiner = Examiner(parse_address(address), security)
-        self._left: set[Link] = set()
+        self._left: set[ChannelStubs] = set()
         self._link = self._opened()
 
-    async def ask(self, call: Callable[[Link], Awaitable[T]]) -> T:
+    async def ask(self, call: Callable[[ChannelStubs], Awaitable[T]]) -> T:
         """Makes a call with a single response.
 
         Raises:
@@ -106,7 +106,7 @@ class RotatingConnection:
             raise
         raise await self._on_failed(failed)
 
-    async def stream(self, call: Callable[[Link], Stream[T]]) -> AsyncGenerator[T, None]:
+    async def stream(self, call: Callable[[ChannelStubs], Stream[T]]) -> AsyncGenerator[T, None]:
         """Makes a call with a stream of responses.
 
         Raises:
@@ -144,11 +144,11 @@ class RotatingConnection:
     def _num_control_dead(self) -> int:
         return 0 if self._control is None else self._control.num_dead
 
-    def _opened(self) -> Link:
+    def _opened(self) -> ChannelStubs:
         # Read the credentials first. If the files change in between, the next call reopens.
         credentials = self._security.channel_credentials()
         channel = self._opener(self._address, self._purpose, self._security)
-        return Link(
+        return ChannelStubs(
             credentials=credentials,
             channel=channel,
             synchronizer=synchronizer_pb2_grpc.SynchronizerServiceStub(with_raw_chunks(channel)),
@@ -157,7 +157,7 @@ class RotatingConnection:
         )
 
     @asynccontextmanager
-    async def _calling(self) -> AsyncGenerator[Link, None]:
+    async def _calling(self) -> AsyncGenerator[ChannelStubs, None]:
         """Provides the channel for a new call, and counts the call until it ends."""
         count_call()
         link = self._begun()
@@ -166,7 +166,7 @@ class RotatingConnection:
         finally:
             await self._ended(link)
 
-    def _begun(self) -> Link:
+    def _begun(self) -> ChannelStubs:
         self._security.look()
         link = self._link
         may_be_dead = link.num_control_dead != self._num_control_dead()
@@ -176,7 +176,7 @@ class RotatingConnection:
         link.num_calls += 1
         return link
 
-    async def _ended(self, link: Link) -> None:
+    async def _ended(self, link: ChannelStubs) -> None:
         link.num_calls -= 1
         for left in [left for left in self._left if not left.num_calls]:
             self._left.discard(left)

@@ -14,7 +14,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import stale_term
 
 
-class Link(StrEnum):
+class Reachability(StrEnum):
     """The state of one client's connection to the server."""
 
     UP = "up"
@@ -101,7 +101,7 @@ class MemoryClient:
 
     def __init__(self, server: MemoryLeaseServer) -> None:
         self.server = server
-        self.link = Link.UP
+        self.link = Reachability.UP
 
     @contextlib.contextmanager
     def _connection(self) -> Iterator[MemoryLeaseServer]:
@@ -110,12 +110,12 @@ class MemoryClient:
         Raises:
             DilocoError: ``MEMBERSHIP_UNAVAILABLE`` before or after the call, depending on ``link``.
         """
-        if self.link is Link.CUT:
+        if self.link is Reachability.CUT:
             raise _unavailable()
         try:
             yield self.server
         finally:  # an error response is lost too
-            if self.link is Link.MUTE:
+            if self.link is Reachability.MUTE:
                 raise _unavailable()
 
 

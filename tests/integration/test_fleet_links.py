@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from diloco_fleet.chaos.network.proxy import Cut
+from diloco_fleet.chaos.network.proxy import CutKind
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.harness import IN_FLIGHT, Lines, small
 from tests.support.fleet.wired_fleet import WiredFleet
@@ -42,10 +42,10 @@ def states(fleet: WiredFleet, since: float) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("how", "noticed"), [(Cut.BLACKHOLE, {"gone"}), (Cut.RESET, {"disconnected", "gone"})]
+    ("how", "noticed"), [(CutKind.BLACKHOLE, {"gone"}), (CutKind.RESET, {"disconnected", "gone"})]
 )
 def test_a_learner_that_is_cut_off_trains_on_and_comes_back(
-    fleet: WiredFleet, how: Cut, noticed: set[str]
+    fleet: WiredFleet, how: CutKind, noticed: set[str]
 ) -> None:
     fleet.wait_until(lambda: with_learner_1(fleet.rounds()), "learner-1 to contribute")
     cut = time.time()

@@ -13,7 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale import hub, learner, skipping
 from diloco_fleet.simulation.scale.baselines import BASELINES, all_reduce_s
 from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.simulate import Outcome, simulate
+from diloco_fleet.simulation.scale.simulate import ScaleOutcome, simulate
 from learner_client.state import exchange
 from synchronizer_server.node import assembly
 
@@ -21,7 +21,7 @@ CALM = FleetModel(mtbi=math.inf, duration=400.0, params=1e9)
 RUN = RunSettings()
 
 
-def play(run: RunSettings = RUN, **changes) -> Outcome:
+def play(run: RunSettings = RUN, **changes) -> ScaleOutcome:
     return simulate(replace(CALM, **changes), run, mode="exact")
 
 

@@ -47,7 +47,7 @@ class LinkedContainer:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class VethPair:
     """The device names at both ends of a container's veth link."""
 
     inside: str
@@ -66,7 +66,7 @@ class Held(Protocol):
         """Stops holding packets. It is retried if it fails."""
 
 
-Hold = Callable[[Host, LinkedContainer, Sequence[Link], Fault], Held]
+Hold = Callable[[Host, LinkedContainer, Sequence[VethPair], Fault], Held]
 
 
 class Links:
@@ -132,7 +132,7 @@ class Links:
         if problems:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, "; ".join(problems))
 
-    def _links(self, container: LinkedContainer) -> list[Link]:
+    def _links(self, container: LinkedContainer) -> list[VethPair]:
         name = container.name
         if self._host.shares_network(container.pid):
             raise _impossible(f"{name} is in the network of the host; give it one of its own")
@@ -145,7 +145,7 @@ class Links:
         for index, device, peer in _LINK.findall(text):
             if (peer, index) not in ends:
                 raise _impossible(f"the other end of {device} of {name} is not on this host")
-            found.append(Link(inside=device, outside=ends[peer, index]))
+            found.append(VethPair(inside=device, outside=ends[peer, index]))
         if not found:
             raise _impossible(f"{name} has no link now")
         return found
@@ -195,7 +195,7 @@ class PacketDelay:
     """
 
     def __init__(
-        self, host: Host, container: LinkedContainer, links: Sequence[Link], fault: Fault
+        self, host: Host, container: LinkedContainer, links: Sequence[VethPair], fault: Fault
     ) -> None:
         self.problem = ""
         self._host = host

@@ -21,7 +21,7 @@ from diloco_fleet.chaos.kubernetes import packet_filter
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.errors import ConflictError
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
-from diloco_fleet.chaos.kubernetes.partition import Cut, Keep
+from diloco_fleet.chaos.kubernetes.partition import Keep, Separation
 from diloco_fleet.chaos.targets import REDIS, is_shard
 from diloco_fleet.run_files import is_synchronizer
 
@@ -52,7 +52,7 @@ class _Filtering:
         rules: the rules in force, by pod uid; empty while the pod's container starts.
     """
 
-    cut: Cut
+    cut: Separation
     keep: Keep
     container: str = field(default_factory=lambda: _PREFIX + secrets.token_hex(4))
     rules: dict[str, str] = field(default_factory=dict)
@@ -95,7 +95,7 @@ class FilterBarrier:
                 )
         return ""
 
-    def build(self, cut: Cut, keep: Keep) -> None:
+    def build(self, cut: Separation, keep: Keep) -> None:
         """See `Barrier.build`. Returns when every isolated pod has its filter."""
         filtering = self._active[cut.number] = _Filtering(cut, keep)
         keep(partial(self._end, cut.number))
@@ -152,7 +152,7 @@ class FilterBarrier:
             _run(cluster, _name(pod), container, "apply", rules)
             filtering.rules[uid] = rules
 
-    def _rules(self, name: str, cut: Cut) -> Object:
+    def _rules(self, name: str, cut: Separation) -> Object:
         """Returns the arguments of `packet_filter.apply` for an isolated process.
 
         Address translation hides which process of another cluster has opened a connection. A server

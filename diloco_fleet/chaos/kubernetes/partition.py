@@ -24,7 +24,7 @@ Keep = Callable[[Undoing], None]
 
 
 @dataclass(slots=True, kw_only=True)
-class Cut:
+class Separation:
     """Groups that are cut off from each other.
 
     Attributes:
@@ -58,7 +58,7 @@ class Barrier(Protocol):
     def refusal(self) -> str:
         """Returns why the fleet's clusters do not support this barrier; empty if they do."""
 
-    def build(self, cut: Cut, keep: Keep) -> None:
+    def build(self, cut: Separation, keep: Keep) -> None:
         """Blocks the traffic. Raises DilocoError if a cluster rejects a change."""
 
     def maintain(self) -> None:
@@ -77,7 +77,7 @@ class KubernetesPartitions:
         self._fleet = fleet
         self._barriers = barriers
         self._barrier: Barrier | None = None
-        self._cuts: dict[int, Cut] = {}
+        self._cuts: dict[int, Separation] = {}
         self._leaks: dict[int, set[str]] = {}
 
     def refusal(self) -> str:
@@ -101,7 +101,7 @@ class KubernetesPartitions:
             raise DilocoError(Reason.FAULT_IMPOSSIBLE, why)
         one, other = map(frozenset, action.groups)
         self._fleet.refresh()
-        cut = self._cuts[action.number] = Cut(
+        cut = self._cuts[action.number] = Separation(
             number=action.number,
             one=one,
             other=other,

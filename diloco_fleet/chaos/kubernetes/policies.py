@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
-from diloco_fleet.chaos.kubernetes.partition import MARK, Cut, Keep
+from diloco_fleet.chaos.kubernetes.partition import MARK, Keep, Separation
 
 CUT: Final = f"{MARK}/cut"
 """Label of a partitioned pod. Its value is the injection's number."""
@@ -46,7 +46,7 @@ class PolicyBarrier:
 
     def __init__(self, fleet: KubernetesFleet) -> None:
         self._fleet = fleet
-        self._cuts: dict[int, Cut] = {}
+        self._cuts: dict[int, Separation] = {}
 
     def refusal(self) -> str:
         """See `Barrier.refusal`. Names a missing right, or a policy that lets traffic cross."""
@@ -74,7 +74,7 @@ class PolicyBarrier:
                 )
         return ""
 
-    def build(self, cut: Cut, keep: Keep) -> None:
+    def build(self, cut: Separation, keep: Keep) -> None:
         """See `Barrier.build`."""
         number, policy = cut.number, _policy(cut.number)
         for cluster in self._fleet.clusters:

@@ -6,7 +6,7 @@
         link = proxies.link("learner-0", target="127.0.0.1:50051")
         ...                       # the learner is given link.address
         link.delay(0.05)          # 50 ms each way
-        link.cut(Cut.BLACKHOLE)   # silence: nothing arrives, no connection breaks
+        link.cut(CutKind.BLACKHOLE)   # silence: nothing arrives, no connection breaks
         link.heal()               # what was held arrives; nothing is lost
 
 All links of a `Proxies` share one thread with its own event loop, so the controlling code may
@@ -40,7 +40,7 @@ _RESET: Final = struct.pack("ii", 1, 0)
 _CALL_S: Final = 30.0
 
 
-class Cut(StrEnum):
+class CutKind(StrEnum):
     """How a link is cut."""
 
     RESET = "reset"
@@ -78,7 +78,7 @@ class LinkState:
     bytes_down: int
 
 
-class Link:
+class ProxiedLink:
     """A proxied route to one target that can be disturbed. Its methods are thread-safe.
 
     Made by `Proxies.link`.
@@ -90,7 +90,7 @@ class Link:
         self._core = core
         self._call = call
 
-    def cut(self, how: Cut, way: Way | None = None) -> None:
+    def cut(self, how: CutKind, way: Way | None = None) -> None:
         """Cuts the link.
 
         Args:
@@ -100,7 +100,7 @@ class Link:
         Raises:
             UsageError: CONFIG_INVALID for a reset of one direction.
         """
-        if how is Cut.RESET:
+        if how is CutKind.RESET:
             if way is not None:
                 raise UsageError(
                     Reason.CONFIG_INVALID, "a reset breaks both directions; leave the way out"
@@ -291,7 +291,7 @@ class Proxies:
         self._thread.join(_CALL_S)
         self._loop.close()
 
-    def link(self, name: str, target: str, port: int = 0) -> Link:
+    def link(self, name: str, target: str, port: int = 0) -> ProxiedLink:
         """Opens a link, undisturbed.
 
         Args:
@@ -320,7 +320,7 @@ class Proxies:
             self._cores.append((core, self._loop.create_task(core.serve())))
 
         self._call(begin)
-        return Link(name, f"{_HOST}:{listener.getsockname()[1]}", core, self._call)
+        return ProxiedLink(name, f"{_HOST}:{listener.getsockname()[1]}", core, self._call)
 
     async def _close(self) -> None:
         for core, task in self._cores:

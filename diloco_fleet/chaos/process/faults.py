@@ -16,7 +16,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.processes import descendants, parent_of
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
-from diloco_fleet.chaos.network.proxy import Cut, Link
+from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink
 from diloco_fleet.chaos.process import disks
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
@@ -158,7 +158,7 @@ class ProcessFaults:
             links = [link for a in one for b in other for link, _ in wiring.between(a, b)]
             if not links:
                 raise DilocoError(Reason.FAULT_IMPOSSIBLE, _NO_LINK)
-            wiring.disturb(action.number, links, lambda link: link.cut(Cut.BLACKHOLE))
+            wiring.disturb(action.number, links, lambda link: link.cut(CutKind.BLACKHOLE))
             return
         for name in action.groups[0]:
             wiring.disturb(action.number, wiring.links_of(name), lambda link: _apply(fault, link))
@@ -235,9 +235,9 @@ class ProcessFaults:
             ) from error
 
 
-def _apply(fault: Fault, link: Link) -> None:
+def _apply(fault: Fault, link: ProxiedLink) -> None:
     if fault.fault is FaultKind.REDIS_LOSS:
-        link.cut(Cut.RESET)
+        link.cut(CutKind.RESET)
     elif fault.delay_s is not None:
         link.delay(fault.delay_s)
     elif fault.mbit_per_s is not None:

@@ -8,14 +8,14 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from decoupled_diloco.config.loading import ENV_PREFIX
-from diloco_fleet.chaos.network.proxy import Link, Proxies
+from diloco_fleet.chaos.network.proxy import ProxiedLink, Proxies
 from diloco_fleet.local.plan import Plan
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.standby import REDIS
 
 _ADDRESS_VARIABLES: Final = (f"{ENV_PREFIX}REDIS", f"{ENV_PREFIX}ADDRESS")
 
-Disturb = Callable[[Link], None]
+Disturb = Callable[[ProxiedLink], None]
 """Applies a disturbance to a link."""
 
 
@@ -35,8 +35,8 @@ class Wiring:
         if plan.redis is not None:
             url = urlsplit(plan.redis.url)
             self._listens[REDIS] = f"{url.hostname}:{url.port}"
-        self._links: dict[tuple[str, str], Link] = {}
-        self._disturbances: dict[int, list[tuple[Link, Disturb]]] = {}
+        self._links: dict[tuple[str, str], ProxiedLink] = {}
+        self._disturbances: dict[int, list[tuple[ProxiedLink, Disturb]]] = {}
 
     def wired(self, spec: ProcessSpec) -> ProcessSpec:
         """Returns the process with proxy addresses in place of its peers' addresses."""
@@ -61,7 +61,7 @@ class Wiring:
         other = next(x for x in self._listens if x not in {name, REDIS})
         return self._link(other, name, address).address
 
-    def _link(self, connects: str, listens: str, address: str) -> Link:
+    def _link(self, connects: str, listens: str, address: str) -> ProxiedLink:
         if (connects, listens) not in self._links:
             link = self._proxies.link(f"{connects} to {listens}", address)
             self._links[connects, listens] = link
@@ -73,7 +73,7 @@ class Wiring:
                 text = text.replace(address, self._link(connects, listens, address).address)
         return text
 
-    def between(self, one: str, other: str) -> list[tuple[Link, bool]]:
+    def between(self, one: str, other: str) -> list[tuple[ProxiedLink, bool]]:
         """Returns the links between two processes, each with whether ``one`` is the client."""
         pairs = (((one, other), True), ((other, one), False))
         return [(self._links[pair], up) for pair, up in pairs if pair in self._links]
@@ -82,11 +82,11 @@ class Wiring:
         """Returns the processes that have a link with the given one."""
         return {other for pair in self._links if process in pair for other in pair} - {process}
 
-    def links_of(self, process: str) -> list[Link]:
+    def links_of(self, process: str) -> list[ProxiedLink]:
         """Every link of a process."""
         return [link for pair, link in self._links.items() if process in pair]
 
-    def disturb(self, number: int, links: list[Link], how: Disturb) -> None:
+    def disturb(self, number: int, links: list[ProxiedLink], how: Disturb) -> None:
         """Disturbs links until `heal` is called with the same number. Disturbances can overlap."""
         self._disturbances.setdefault(number, []).extend((link, how) for link in links)
         for link in links:

@@ -50,7 +50,7 @@ class Effort:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class ScaleOutcome:
     """The result of a simulation. Equality ignores ``effort``.
 
     Attributes:
@@ -79,7 +79,7 @@ class Outcome:
 
 def simulate(
     model: FleetModel, run: RunSettings, *, mode: Mode = "auto", tape: SyntheticTape | None = None
-) -> Outcome:
+) -> ScaleOutcome:
     """Simulates ``model.duration`` seconds, or ``run.total_global_steps`` if that is sooner.
 
     Args:
@@ -125,10 +125,12 @@ def make_timelines(model: FleetModel, num_learners: int) -> list[Timeline]:
     return [make_timeline(model, index, num_learners) for index in range(count)]
 
 
-def _skip(model: FleetModel, run: RunSettings, timelines: list[Timeline], began: float) -> Outcome:
+def _skip(
+    model: FleetModel, run: RunSettings, timelines: list[Timeline], began: float
+) -> ScaleOutcome:
     merging, until_s = skip_rounds(model, run, timelines)
     up_bits, down_bits = _fragment_traffic(model, run, merging, until_s)
-    return Outcome(
+    return ScaleOutcome(
         until_s=until_s,
         availability=measure_availability(timelines, [x.alive for x in timelines], until_s),
         merging=merging,
@@ -139,7 +141,7 @@ def _skip(model: FleetModel, run: RunSettings, timelines: list[Timeline], began:
     )
 
 
-def _play(hub: Hub, timelines: list[Timeline], began: float, why_exact: str) -> Outcome:
+def _play(hub: Hub, timelines: list[Timeline], began: float, why_exact: str) -> ScaleOutcome:
     model, run, kernel = hub.model, hub.run, hub.kernel
     learners = [SimulatedLearner(hub, index, x) for index, x in enumerate(timelines)]
     hub.learners.update({x.learner_id: x for x in learners})
@@ -157,7 +159,7 @@ def _play(hub: Hub, timelines: list[Timeline], began: float, why_exact: str) -> 
     recoveries = tuple(done for x in learners for done in x.recovery.done)
     relayed_bits = sum(x.recovery.relayed_bits for x in learners)
     fetched_bits = len(recoveries) * model.params * PARAMETER_BITS
-    return Outcome(
+    return ScaleOutcome(
         until_s=until_s,
         availability=measure_availability(timelines, [x.training for x in learners], until_s),
         merging=merging,

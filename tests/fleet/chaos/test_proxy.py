@@ -14,7 +14,7 @@ import pytest
 
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.chaos.network.pipe import BUFFER_BYTES
-from diloco_fleet.chaos.network.proxy import Cut, Link, Proxies, Way
+from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
 
 PATIENCE_S = 60.0
 MOMENT_S = 0.3
@@ -44,7 +44,7 @@ class Server:
         self._socket.close()
 
 
-def connect(link: Link) -> socket.socket:
+def connect(link: ProxiedLink) -> socket.socket:
     host, _, port = link.address.rpartition(":")
     return socket.create_connection((host, int(port)), PATIENCE_S)
 
@@ -63,7 +63,9 @@ def proxies() -> Iterator[Proxies]:
 
 
 @pytest.fixture
-def pair(server: Server, proxies: Proxies) -> Iterator[tuple[Link, socket.socket, socket.socket]]:
+def pair(
+    server: Server, proxies: Proxies
+) -> Iterator[tuple[ProxiedLink, socket.socket, socket.socket]]:
     """Returns a link with its client and server sockets."""
     link = proxies.link("test", server.address)
     near = connect(link)
@@ -111,7 +113,7 @@ def is_reset(end: socket.socket) -> bool:
     return False
 
 
-def is_refused(link: Link) -> bool:
+def is_refused(link: ProxiedLink) -> bool:
     """Whether a new connection breaks, while it is made or right after."""
     try:
         with connect(link) as end:
@@ -120,7 +122,7 @@ def is_refused(link: Link) -> bool:
         return True
 
 
-Pair = tuple[Link, socket.socket, socket.socket]
+Pair = tuple[ProxiedLink, socket.socket, socket.socket]
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 0.02])
@@ -192,7 +194,7 @@ def test_a_slow_reader_holds_up_its_sender_and_nothing_piles_up(pair: Pair) -> N
 
 def test_a_cut_by_reset_breaks_what_is_there_and_what_comes(pair: Pair, server: Server) -> None:
     link, near, far = pair
-    link.cut(Cut.RESET)
+    link.cut(CutKind.RESET)
     assert is_reset(near)
     assert is_reset(far)
     assert is_refused(link)
@@ -209,7 +211,7 @@ def test_a_black_hole_holds_everything_and_loses_nothing(pair: Pair) -> None:
     link, near, far = pair
     near.sendall(b"before")
     assert receive(far, 6) == b"before"
-    link.cut(Cut.BLACKHOLE)
+    link.cut(CutKind.BLACKHOLE)
     near.sendall(b"during")
     far.sendall(b"back")
     assert silent(far)
@@ -221,7 +223,7 @@ def test_a_black_hole_holds_everything_and_loses_nothing(pair: Pair) -> None:
 
 def test_a_black_hole_in_one_direction_lets_the_other_through(pair: Pair) -> None:
     link, near, far = pair
-    link.cut(Cut.BLACKHOLE, Way.DOWN)
+    link.cut(CutKind.BLACKHOLE, Way.DOWN)
     near.sendall(b"up")
     assert receive(far, 2) == b"up"
     far.sendall(b"down")
@@ -232,7 +234,7 @@ def test_a_black_hole_in_one_direction_lets_the_other_through(pair: Pair) -> Non
 
 def test_close_behind_a_black_hole_arrives_only_after_healing(pair: Pair) -> None:
     link, near, far = pair
-    link.cut(Cut.BLACKHOLE)
+    link.cut(CutKind.BLACKHOLE)
     far.close()
     assert silent(near)
     link.heal()
@@ -243,7 +245,7 @@ def test_new_connection_into_a_black_hole_receives_nothing(
     server: Server, proxies: Proxies
 ) -> None:
     link = proxies.link("test", server.address)
-    link.cut(Cut.BLACKHOLE)
+    link.cut(CutKind.BLACKHOLE)
     near = connect(link)
     near.sendall(b"hello")
     assert silent(near)
@@ -294,7 +296,7 @@ def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> 
     for wrong in (
         lambda: link.delay(-1.0),
         lambda: link.limit(0.0),
-        lambda: link.cut(Cut.RESET, Way.UP),
+        lambda: link.cut(CutKind.RESET, Way.UP),
         lambda: proxies.link("test", "nowhere"),
         lambda: proxies.link("test", server.address, port=int(link.address.rpartition(":")[2])),
     ):

@@ -19,7 +19,7 @@ from torch import nn
 
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
-from diloco_fleet.chaos.network.proxy import Cut, Link, Proxies
+from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies
 from diloco_fleet.commands import promote
 from learner_client import Learner
 from synchronizer_server.core.election import TERM_GAP
@@ -117,7 +117,7 @@ class World:
         self.path = path
         (path / "key").write_text("a key of the two synchronizers")
         hub, self.far_address = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        self._links: list[Link] = [
+        self._links: list[ProxiedLink] = [
             proxies.link("far to the hub", hub),
             proxies.link("the hub to far", self.far_address),
             proxies.link("far to Redis", redis),
@@ -151,7 +151,7 @@ class World:
 
     def cut(self) -> None:
         for link in self._links:
-            link.cut(Cut.RESET)
+            link.cut(CutKind.RESET)
 
     def heal(self) -> None:
         for link in self._links:

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc import channel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from diloco_fleet.chaos.network.proxy import Cut, Proxies
+from diloco_fleet.chaos.network.proxy import CutKind, Proxies
 from learner_client.transport import GrpcTransport
 
 pytestmark = pytest.mark.asyncio
@@ -72,7 +72,7 @@ async def connected(num_chunks=0):
 async def seconds_to_notice_a_black_hole():
     async with connected() as (link, transport, reports, updates):
         await anext(updates)
-        link.cut(Cut.BLACKHOLE)
+        link.cut(CutKind.BLACKHOLE)
         began = time.monotonic()
         with pytest.raises(DilocoError, match="did not answer a keepalive ping") as caught:
             await asyncio.wait_for(anext(reports), 40)

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
 from diloco_fleet.local.plan import free_ports
-from learner_client.transport.rotating import Link, RotatingConnection
+from learner_client.transport.rotating import ChannelStubs, RotatingConnection
 
 
 @pytest.fixture
@@ -24,11 +24,11 @@ def _without_collector() -> Iterator[None]:
     gc.enable()
 
 
-def _asked(link: Link) -> Any:
+def _asked(link: ChannelStubs) -> Any:
     return link.admin.GetRun(admin_pb2.GetRunRequest())
 
 
-def _watched(link: Link) -> Any:
+def _watched(link: ChannelStubs) -> Any:
     return link.synchronizer.Watch(synchronizer_pb2.WatchRequest())
 
 
@@ -40,7 +40,7 @@ async def test_an_error_that_is_kept_keeps_no_call(is_stream: bool) -> None:
     connection = RotatingConnection(f"127.0.0.1:{free_ports(0)[0]}", "control", PLAINTEXT)
     calls: list[weakref.ref[Any]] = []
 
-    def begin(link: Link) -> Any:
+    def begin(link: ChannelStubs) -> Any:
         call = (_watched if is_stream else _asked)(link)
         calls.append(weakref.ref(call))
         return call
@@ -64,9 +64,9 @@ async def test_an_error_that_is_kept_keeps_no_call(is_stream: bool) -> None:
 async def test_a_call_that_cannot_even_begin_is_over(is_stream: bool) -> None:
     """A call counted as in flight keeps a channel with old certificates open."""
     connection = RotatingConnection(f"127.0.0.1:{free_ports(0)[0]}", "control", PLAINTEXT)
-    links: list[Link] = []
+    links: list[ChannelStubs] = []
 
-    def begin(link: Link) -> Any:
+    def begin(link: ChannelStubs) -> Any:
         links.append(link)
         raise ValueError("no such method")
 

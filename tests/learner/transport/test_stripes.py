@@ -14,7 +14,7 @@ from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from diloco_fleet.chaos.network.proxy import Cut, Proxies, Way
+from diloco_fleet.chaos.network.proxy import CutKind, Proxies, Way
 from learner_client import Learner
 from learner_client.model.vector_file import FiledVector, values_of
 from learner_client.sync import striped_push, striped_watch
@@ -205,11 +205,13 @@ async def test_a_synchronizer_that_offers_no_stripes_gets_none(monkeypatch):
         assert len(rig.links) == 2
 
 
-@pytest.mark.parametrize("how", Cut)
+@pytest.mark.parametrize("how", CutKind)
 @pytest.mark.asyncio
 async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch):
     async with seeded() as rig:
-        monkeypatch.setattr(striped_push, "PATIENCE_S", 0.1 if how is Cut.BLACKHOLE else PATIENCE_S)
+        monkeypatch.setattr(
+            striped_push, "PATIENCE_S", 0.1 if how is CutKind.BLACKHOLE else PATIENCE_S
+        )
         header, payload = await rig.pulled()
         lost, before = rig.links[2], rig.carried("up")[1]
         lost.limit(200_000, Way.UP)
@@ -221,7 +223,7 @@ async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch)
         assert rig.transport.extras._opened[0].rest_left_s > 0
 
 
-@pytest.mark.parametrize("how", Cut)
+@pytest.mark.parametrize("how", CutKind)
 @pytest.mark.asyncio
 async def test_an_update_survives_the_loss_of_an_extra_connection(how, monkeypatch):
     monkeypatch.setattr(striped_watch, "PATIENCE_S", 0.2)

@@ -15,7 +15,7 @@ from docker.errors import APIError, NotFound
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.injector import DockerInjector
-from diloco_fleet.chaos.docker.links import Link, LinkedContainer
+from diloco_fleet.chaos.docker.links import LinkedContainer, VethPair
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 
@@ -278,7 +278,7 @@ class FakeHold:
     """Holds packets: a note among what is shaped."""
 
     def __init__(
-        self, host: Host, container: LinkedContainer, links: Sequence[Link], fault: Fault
+        self, host: Host, container: LinkedContainer, links: Sequence[VethPair], fault: Fault
     ) -> None:
         assert isinstance(host, FakeHost)
         self.problem = ""

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Mapping
 from pathlib import Path
 
-from diloco_fleet.chaos.network.proxy import Cut, Link, Proxies, Way
+from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.plan import Plan, make_plan
@@ -92,12 +92,12 @@ class WiredFleet(FleetView):
 
     # -- disturbing -------------------------------------------------------------------------------
 
-    def _between(self, one: str, other: str) -> list[tuple[Link, bool]]:
+    def _between(self, one: str, other: str) -> list[tuple[ProxiedLink, bool]]:
         found = self.wiring.between(one, other)
         assert found, f"{one} and {other} never connect"
         return found
 
-    def cut(self, one: str, other: str, how: Cut = Cut.BLACKHOLE) -> None:
+    def cut(self, one: str, other: str, how: CutKind = CutKind.BLACKHOLE) -> None:
         """Cuts two processes off from one another."""
         for link, _ in self._between(one, other):
             link.cut(how)
@@ -105,7 +105,7 @@ class WiredFleet(FleetView):
     def mute(self, one: str, other: str) -> None:
         """Blocks traffic from the first process to the other one, but not the reverse."""
         for link, connects in self._between(one, other):
-            link.cut(Cut.BLACKHOLE, Way.UP if connects else Way.DOWN)
+            link.cut(CutKind.BLACKHOLE, Way.UP if connects else Way.DOWN)
 
     def isolate(self, process: str, *, but: set[str] | None = None) -> None:
         """Partitions a process from all others, or from all but some."""

@@ -10,7 +10,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat, run_heartbeats
-from synchronizer_server.membership import Link, MemoryLease, MemoryLeaseServer, MemoryMembership
+from synchronizer_server.membership import (
+    MemoryLease,
+    MemoryLeaseServer,
+    MemoryMembership,
+    Reachability,
+)
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
 from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, take
 
@@ -52,9 +57,9 @@ async def test_a_quorum_that_the_membership_missed_replaces_the_older_one_it_hol
             await fleet.admin.SetQuorum(request, timeout=PATIENCE_S)
 
         await set_quorum(quorum + 1)
-        membership.link = Link.CUT
+        membership.link = Reachability.CUT
         await set_quorum(quorum)
-        membership.link = Link.UP
+        membership.link = Reachability.UP
         assert (await membership.read_back()).quorum == quorum + 1
         await beat(fleet.engine, membership)
         assert (await membership.read_back()).quorum == quorum
@@ -105,11 +110,11 @@ async def test_membership_outage_and_recovery_are_each_logged_once(
     settings = make_settings(heartbeat_interval_s=0.01)
     async with serving(membership=membership, settings=settings) as fleet:
         await fleet.learner("a")
-        probe.link = Link.CUT
+        probe.link = Reachability.CUT
         fleet.engine.spawn(run_heartbeats(fleet.engine, probe))
         with caplog.at_level(logging.INFO):
             await until(lambda: "MEMBERSHIP_UNAVAILABLE" in caplog.text)
-            probe.link = Link.UP
+            probe.link = Reachability.UP
             await until(lambda: "reachable" in caplog.text)
             await until(lambda: "a" in probe.server.last_seen)
         assert caplog.text.count("MEMBERSHIP_UNAVAILABLE") == 1

@@ -7,10 +7,10 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import (
-    Link,
     MemoryLease,
     MemoryLeaseServer,
     MemoryMembership,
+    Reachability,
 )
 from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, prolong, take
 
@@ -34,7 +34,7 @@ async def test_a_lease_expires_by_the_servers_clock() -> None:
 async def test_a_cut_off_client_changes_nothing_and_others_continue() -> None:
     server = MemoryLeaseServer()
     cut, other = MemoryLease(server), MemoryLease(server)
-    cut.link = Link.CUT
+    cut.link = Reachability.CUT
     for call in (
         cut.read,
         lambda: take(cut, claim_of(BACKEND, 1)),
@@ -47,14 +47,14 @@ async def test_a_cut_off_client_changes_nothing_and_others_continue() -> None:
         assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
     view = await other.read()
     assert (view.holder, view.term, view.in_sync) == (None, 0, None)
-    cut.link = Link.UP
+    cut.link = Reachability.UP
     assert (await take(cut, claim_of(BACKEND, 1))).holder == claim_of(BACKEND, 1)
 
 
 async def test_a_request_whose_answer_is_lost_still_takes_effect() -> None:
     server = MemoryLeaseServer()
     mute, other = MemoryLease(server), MemoryLease(server)
-    mute.link = Link.MUTE
+    mute.link = Reachability.MUTE
     with pytest.raises(DilocoError) as caught:
         await take(mute, claim_of(BACKEND, 1))
     assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
@@ -68,11 +68,11 @@ async def test_synchronizers_on_one_server_share_members_term_and_data_loss() ->
     await first.mark_seeded(1)
     assert [x.incarnation for x in (await second.read_back()).members] == [granted]
     await take(MemoryLease(server), claim_of(BACKEND, 2))
-    first.link = Link.MUTE
+    first.link = Reachability.MUTE
     with pytest.raises(DilocoError) as caught:
         await first.heartbeat({"a": Incarnation(1, 1)}, 1)
     assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE, "a refusal is lost, too"
-    first.link = Link.UP
+    first.link = Reachability.UP
     with pytest.raises(DilocoError) as caught:
         await first.heartbeat({"a": Incarnation(1, 1)}, 1)
     assert caught.value.reason is Reason.STALE_TERM
