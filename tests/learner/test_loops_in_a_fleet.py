@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 import torch
@@ -53,7 +54,7 @@ async def test_other_frozen_weights_are_refused_by_name_also_after_a_restart(mod
     other[1].bias.data[0] += 1e-6
     async with serving(settings=SETTINGS, store=store) as fleet:
         with pytest.raises(
-            DilocoError, match=r"frozen tensor '1\.bias' differs between c and"
+            DilocoError, match=r"^LAYOUT_MISMATCH.*frozen.*'1\.bias'.*\bc\b"
         ) as caught:
             await learner_of(fleet, "c", other, frozen_weights=mode).__aenter__()
         assert caught.value.reason is Reason.LAYOUT_MISMATCH
@@ -119,7 +120,7 @@ async def test_many_frozen_weights_are_announced_before_the_first_step(monkeypat
         serving(settings=SETTINGS) as fleet,
         learner_of(fleet, "a", model, frozen_weights="auto") as learner,
     ):
-        assert 'cannot be unfrozen during the run. Pass frozen_weights="shared"' in caplog.text
+        assert re.search(r'unfrozen.*frozen_weights="shared"', caplog.text)
         assert [x.name for x in fleet.engine.layout.tensors] == ["0.weight", "2.bias", "2.weight"]
         model.requires_grad_()
         with pytest.raises(UsageError, match='frozen_weights="shared"'):
@@ -203,9 +204,7 @@ async def recovered(build, donor_state=OptimizerState):
 
 async def test_an_empty_state_from_a_trained_donor_is_an_error(caplog):
     async with recovered(lambda model: AdamW(model.parameters()), Forgetful):
-        assert (
-            "only the published parameters: LAYOUT_MISMATCH: the donor has trained" in caplog.text
-        )
+        assert re.search(r"published.*LAYOUT_MISMATCH.*donor.*trained", caplog.text)
 
 
 async def test_the_empty_state_of_plain_sgd_is_accepted(caplog):

@@ -298,7 +298,9 @@ def test_schedulers_that_would_fall_out_of_phase_are_refused():
             descend(model, optimizer)
     chain = lr_scheduler.ChainedScheduler([scheduler])
     for unfit in (lr_scheduler.ReduceLROnPlateau(optimizer), chain):
-        with pytest.raises(UsageError, match="cannot follow the global step"):
+        with pytest.raises(
+            UsageError, match=r"^CONFIG_INVALID: (ChainedScheduler|ReduceLROnPlateau)"
+        ):
             alone(model, scheduler=unfit)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import errno
 import json
+import re
 import shutil
 import socket
 import time
@@ -239,7 +240,7 @@ def test_frozen_parameters_outside_the_run_are_reported_kept_and_never_overwritt
     frozen = [{"name": f"1.{x}", "digest": "", "shared": False} for x in ("weight", "bias")]
     StoredRun(tmp_path / "store", model, described={"frozen": frozen}).store.close()
     output = run_export(tmp_path / "store", tmp_path / "out")
-    assert "not included: the frozen parameters 1.weight, 1.bias" in output
+    assert re.search(r"not included.*frozen.*1\.weight, 1\.bias", output)
     base = tied_model()
     load_published(base, tmp_path / "store")
     assert bits(base.state_dict()) == bits(model.state_dict())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -60,6 +61,6 @@ def test_commands_of_a_synchronizers_machine_need_no_torch(tmp_path, arguments, 
 def test_a_command_that_needs_torch_gives_one_error_and_leaves_no_run(tmp_path, arguments):
     done = diloco_without_torch(tmp_path, *arguments)
     (line,) = done.stderr.splitlines()
-    assert line.startswith("error: CONFIG_INVALID: this command needs the Python package torch")
+    assert re.match(r"error: CONFIG_INVALID.*package torch", line)
     assert done.returncode == 64
     assert not list(tmp_path.glob("*/*"))

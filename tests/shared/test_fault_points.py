@@ -71,7 +71,7 @@ def test_a_script_survives_the_way_through_the_environment(tmp_path: Path) -> No
     "text", ["", "[]", "{}", '{"log": "x", "faults": [{"name": "a"}]}', "[" * 9]
 )
 def test_malformed_script_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="not a valid fault script") as caught:
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*DILOCO_FAULTS") as caught:
         Faults.parse(text)
     assert caught.value.reason is Reason.CONFIG_INVALID
 

@@ -22,5 +22,5 @@ def test_a_decay_outside_its_range_is_refused(decay):
 
 
 def test_a_decay_without_feedback_is_refused():
-    with pytest.raises(UsageError, match="error_feedback is off; turn it on"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*_decay.*0\.5.*error_feedback\b"):
         RunSettings(error_feedback_decay=0.5)

@@ -46,12 +46,12 @@ def test_a_bad_url_is_refused_without_repeating_a_secret(location, remedy):
 def test_only_some_settings_accept_a_url():
     loaded = load_settings(ServerSettings, flags={}, environ={"DILOCO_SNAPSHOTS": "s3://b/run/"})
     assert loaded.value.snapshots == Url("s3://b/run")
-    with pytest.raises(UsageError, match="store is 's3://b/run'; expected a local path"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*DILOCO_STORE.*'s3://b/run'.*local"):
         load_settings(ServerSettings, flags={}, environ={"DILOCO_STORE": "s3://b/run"})
 
 
 def test_an_unknown_scheme_is_named():
-    with pytest.raises(UsageError, match="unknown scheme 's4'; use one of fsspec's"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*scheme 's4'.*fsspec"):
         objects.sizes(Url("s4://bucket"))
 
 

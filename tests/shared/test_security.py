@@ -207,7 +207,7 @@ def test_client_and_server_both_require_an_authority(tmp_path: Path) -> None:
 
 def test_server_refuses_a_client_only_certificate(tmp_path: Path) -> None:
     learner = Authority(tmp_path).learner("a-0")
-    with pytest.raises(UsageError, match="learner/a-0 and is not for servers") as caught:
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*learner/a-0.*key usage") as caught:
         learner.server_credentials()
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 

@@ -77,7 +77,7 @@ def test_non_regular_file_neither_blocks_nor_changes_the_value(
 def test_looking_at_a_folder_leaves_nothing_open(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
-        with pytest.raises(UsageError, match="cannot be read: Is a directory"):
+        with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*Is a directory"):
             WatchedFiles([tmp_path], text_of)
     assert len(os.listdir("/proc/self/fd")) < before + 20
 
@@ -87,7 +87,7 @@ def test_a_process_does_not_start_on_a_pipe(tmp_path: Path) -> None:
     os.mkfifo(path)
 
     def start() -> str:
-        with pytest.raises(UsageError, match="is not a regular file"):
+        with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*/pipe.*regular file"):
             WatchedFiles([path], text_of)
         return "refused"
 

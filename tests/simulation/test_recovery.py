@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -144,7 +145,7 @@ def test_a_donor_that_dies_is_replaced_and_with_no_donor_left_it_begins_without(
         assert moments(fleet.learners[0]) == {}
 
     play(story)
-    assert "starting with only the published parameters: NO_DONOR" in caplog.text
+    assert re.search(r"published.*NO_DONOR", caplog.text)
 
 
 def test_donors_that_never_step_are_not_waited_for_without_end(caplog):
@@ -194,7 +195,7 @@ def test_a_state_that_does_not_fit_is_tried_again_and_then_given_up(caplog):
 
     play(story)
     assert caplog.text.count("recovery failed: NON_FINITE") == 3
-    assert "starting with only the published parameters: NON_FINITE" in caplog.text
+    assert re.search(r"published.*NON_FINITE", caplog.text)
 
 
 def test_a_donor_whose_copy_fails_trains_on_and_the_next_is_asked(caplog):

@@ -68,7 +68,7 @@ def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
 
 
 def test_skip_mode_refuses_disturbed_rounds_with_the_reason() -> None:
-    with pytest.raises(UsageError, match="cannot be skipped: leaders die"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*leaders die.*exact"):
         simulate(replace(CALM, failover_every=100.0), RUN, mode="skip")
 
 

@@ -198,7 +198,7 @@ def test_closed_terminal_does_not_interrupt_the_run(
 
 
 def test_all_selects_every_shipped_scenario(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="--out takes the result of one scenario"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*--out.*scenario"):
         invoke("run", "all", "--out", str(tmp_path))
 
 
@@ -281,4 +281,5 @@ def test_missing_engine_is_reported_in_one_line(tmp_path: Path) -> None:
     )  # fmt: skip
     assert done.returncode == 64, done.stderr
     [line] = done.stderr.splitlines()
-    assert line.startswith("error: ENGINE_UNAVAILABLE: the container engine does not answer")
+    assert line.startswith("error: ENGINE_UNAVAILABLE:")
+    assert "not answer" in line

@@ -143,7 +143,7 @@ def test_a_command_that_fails_in_a_container_is_an_error(
 ) -> None:
     engine.by_service("redis").exit_code = 1
     empty = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
-    with pytest.raises(DilocoError, match="redis-cli in redis: what it said"):
+    with pytest.raises(DilocoError, match=r"^FAULT_IMPOSSIBLE.*redis-cli.*redis.*what it said"):
         inject(injector, empty, "redis")
 
 
@@ -261,7 +261,7 @@ def test_an_engine_that_cannot_be_asked_is_named(said: str, words: str) -> None:
 
 
 def test_a_project_without_learners_is_refused(engine: FakeEngine) -> None:
-    with pytest.raises(UsageError, match="no learner of project other") as caught:
+    with pytest.raises(UsageError, match=r"^TARGET_NOT_FOUND.*project other") as caught:
         ComposedFleet(cast("Any", engine), "other")
     assert caught.value.exit_code == EXIT_USAGE
 
@@ -357,14 +357,16 @@ def test_a_signal_reaches_processes_of_the_container_alone(monkeypatch: pytest.M
     """The pid may have been reused, or may belong to a process outside the container."""
     with subprocess.Popen(["sleep", "600"]) as process:
         try:
-            with pytest.raises(DilocoError, match="is not in the container") as caught:
+            with pytest.raises(
+                DilocoError, match=r"^TARGET_NOT_FOUND.*process \d+.*container"
+            ) as caught:
                 Host().signal(process.pid, "0123456789ab", signal.SIGKILL)
             assert caught.value.reason is Reason.TARGET_NOT_FOUND
             assert process.poll() is None
             monkeypatch.setattr(Host, "owns", lambda *_: True)
             Host().signal(process.pid, "0123456789ab", signal.SIGTERM)
             assert process.wait() == -signal.SIGTERM
-            with pytest.raises(DilocoError, match="is not in the container"):
+            with pytest.raises(DilocoError, match=r"^TARGET_NOT_FOUND.*process \d+.*container"):
                 Host().signal(process.pid, "0123456789ab", signal.SIGTERM)
         finally:
             process.kill()

@@ -91,7 +91,7 @@ def test_of_two_pods_of_one_index_the_one_that_runs_counts(
 def test_a_namespace_without_learners_is_refused(fake: FakeCluster, cluster: Cluster) -> None:
     del fake.objects["Job"]["learner"]
     with pytest.raises(
-        UsageError, match="namespace diloco has no active Job of learners"
+        UsageError, match=r"^TARGET_NOT_FOUND.*namespace diloco.*Job.*component=learner"
     ) as caught:
         KubernetesFleet([cluster])
     assert caught.value.exit_code == EXIT_USAGE
@@ -236,7 +236,7 @@ def test_blocked_evictions_are_reported_on_healing(
 ) -> None:
     fake.held_up = {"synchronizer-0"}
     inject_into_pods(pod_injector, DRAIN, "synchronizer-0")
-    with pytest.raises(DilocoError, match="blocked the eviction of synchronizer-0"):
+    with pytest.raises(DilocoError, match=r"^FAULT_IMPOSSIBLE.*budget.*synchronizer-0"):
         pod_injector.heal(0)
     assert not fake.marks()
     assert pod_injector.heal_all() == []

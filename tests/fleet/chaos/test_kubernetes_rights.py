@@ -146,7 +146,7 @@ def test_one_namespace_takes_one_experiment(fake: FakeCluster, cluster: Cluster)
 
     with (
         lock_namespace(cluster, lost=quiet, echo=quiet),
-        pytest.raises(UsageError, match="is running in namespace diloco") as caught,
+        pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*chaos run.*namespace diloco") as caught,
         lock_namespace(cluster, lost=quiet, echo=quiet, sleep=renew),
     ):
         pass

@@ -211,7 +211,9 @@ def test_failure_to_settle_is_recorded_in_the_result(injector: FakeInjector) -> 
 
 def test_impossible_fault_is_refused_before_the_start(injector: FakeInjector) -> None:
     lost = Fault(fault=FaultKind.LOSS, who="learner-1", share=0.1, at_s=(2.0,), duration_s=5.0)
-    with pytest.raises(UsageError, match="cannot do it: a fake fleet loses no packets") as caught:
+    with pytest.raises(
+        UsageError, match=r"^FAULT_IMPOSSIBLE.*fault loss.*loses no packets"
+    ) as caught:
         refuse_impossible(injector, scenario(lost))
     assert caught.value.reason is Reason.FAULT_IMPOSSIBLE
     ghost = Fault(fault=FaultKind.KILL, who="learner-9", at_s=(2.0,))

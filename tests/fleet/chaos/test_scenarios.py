@@ -165,7 +165,7 @@ def test_settings_of_the_fleet_are_those_of_diloco_run() -> None:
             resolve_shape(parse(GOOD + f"[fleet.run]\n{line}\n").fleet, "test", {})
         assert "[fleet] of the scenario" in caught.value.message, "and no file that is gone"
     own = parse(GOOD + "[fleet.run]\nnum_learners = 2\n").fleet
-    with pytest.raises(UsageError, match="is set by the scenario"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*num_learners.*\[fleet\]"):
         resolve_shape(own, "test", {})
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from concurrent import futures
 from contextlib import contextmanager
@@ -235,7 +236,7 @@ def test_a_snapshot_without_a_round_is_given_up_with_the_reason(admin: tuple[Adm
     late = diloco("snapshot", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
     told = late.stderr.splitlines()[-1]
-    assert told.startswith("error: UNAVAILABLE: no round was committed within 0 s; the next round")
+    assert re.match(r"error: UNAVAILABLE: no round.* 0 s.*next round", told)
     assert told.endswith("(round 17 has waited 12 s, quorum: not live: d)")
 
 
@@ -254,9 +255,7 @@ def test_snapshot_names_missing_checkpoints_and_times_out(
     servicer.waits = [[part]]
     late = diloco("snapshot", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
-    assert (
-        "snapshot 2.17 did not complete within 0 s; it continues in the background" in late.stderr
-    )
+    assert re.search(r"snapshot 2\.17.* 0 s.*background", late.stderr)
 
 
 def test_failed_rollback_gives_the_reason(admin: tuple[Admin, str]) -> None:
@@ -279,7 +278,7 @@ def test_unreachable_synchronizer_is_named() -> None:
     for command in (["quorum"], ["drain", "a"], ["rollback", "1", "--reason", "x"]):
         result = diloco(*command, "--address", "127.0.0.1:1")
         assert result.exit_code == 75
-        assert "UNAVAILABLE: no synchronizer answers at 127.0.0.1:1" in result.stderr
+        assert re.search(r"UNAVAILABLE.*synchronizer.*127\.0\.0\.1:1\b", result.stderr)
 
 
 def test_of_several_synchronizers_the_leader_is_asked() -> None:

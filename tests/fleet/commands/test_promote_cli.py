@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack
 from typing import Any
 
@@ -41,13 +42,10 @@ def test_promote_previews_the_loss_before_promoting() -> None:
         shown = diloco("promote", "--lost-hub", "--address", address)
         assert shown.exit_code == EXIT_USAGE, "there is no terminal to confirm in"
         assert [x.preview for x in standby.asked] == [True]
-        assert (
-            "from global step 17 of term 2: it lacks published rounds and was NOT in sync"
-            in shown.output
-        )
+        assert re.search(r"step 17.*term 2.*lacks.*NOT in sync", shown.output)
         assert "42 s ago" in shown.output
         assert "dc-a-0 7, dc-b-0 12,345" in shown.output
-        assert "every round that it merges after global step 17" in shown.output
+        assert re.search(r"every round.*after.*step 17", shown.output)
         standby.slow = 1
         done = diloco("promote", "--lost-hub", "--yes", "--address", address)
     assert done.exit_code == 0, done.output

@@ -337,7 +337,7 @@ async def test_a_change_of_quorum_is_recorded_though_nothing_follows_from_it(tmp
 def test_a_schedule_of_settings_takes_effect_at_its_round(recorded):
     tape = recorded[0]
     other = dataclasses.replace(tape.settings, outer_learning_rate=0.1)
-    with pytest.raises(DilocoError, match="round 6 is the first that differs"):
+    with pytest.raises(DilocoError, match=r"^REPLAY_DIVERGED: round 6\b"):
         replay(tape, Toy, settings=lambda step: tape.settings if step < 6 else other)
 
 

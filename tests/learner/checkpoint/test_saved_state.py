@@ -108,7 +108,7 @@ async def test_a_spoiled_state_is_refused_whole(spoil):
     async with make_learner(service, make_model()) as learner:
         state = learner.state_dict()
     spoil(state)
-    with pytest.raises(UsageError, match="not a learner's saved state") as caught:
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*learner\.state_dict") as caught:
         make_learner(service, make_model()).load_state_dict(state)
     assert caught.value.reason is Reason.CONFIG_INVALID
 
@@ -120,7 +120,7 @@ def test_misuse_raises_a_usage_error():
     service = ScriptedSynchronizer(make_settings())
     with pytest.raises(UsageError, match="learner_id is empty"):
         make_learner(service, make_model(), learner_id="")
-    with pytest.raises(UsageError, match="the learner has no address"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*DILOCO_ADDRESS"):
         make_learner(service, make_model(), transport=None)
     with pytest.raises(UsageError, match="address, or a transport"):
         make_learner(service, make_model(), address="127.0.0.1:1")

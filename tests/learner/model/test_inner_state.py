@@ -226,10 +226,10 @@ def test_another_optimizer_or_other_options_are_refused_on_an_empty_state_too():
 
 def test_an_optimizer_of_another_model_is_refused():
     model, optimizer, _ = build("adamw")
-    with pytest.raises(UsageError, match="parameters that the model lacks"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.* 8 parameters.*weight_copies"):
         OptimizerState(nn.Linear(2, 2), optimizer)
     optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
-    with pytest.raises(UsageError, match="1 parameters that the model lacks"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.* 1 parameter.*weight_copies"):
         OptimizerState(model, optimizer)
 
 

@@ -148,7 +148,7 @@ def test_a_failure_ends_the_wait_for_the_initial_parameters():
         exchange.synced.result(0)
     ended = Exchange("learner-1")
     ended.ended()
-    with pytest.raises(DilocoError, match="ended before the parameters came"):
+    with pytest.raises(DilocoError, match=r"^UNAVAILABLE.*ended.*parameters"):
         ended.synced.result(0)
 
 

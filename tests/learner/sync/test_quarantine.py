@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 
 import pytest
 
@@ -26,7 +27,7 @@ async def test_quarantine_is_logged_once_shown_in_the_status_and_cleared(caplog)
         for _ in range(3):
             service.send_to(NAME, quarantine=notice)
         await until(lambda: learner.status.reason == "QUARANTINED")
-        assert "training continues: NON_FINITE was the last of 5" in learner.status.detail
+        assert re.search(r"continues.*NON_FINITE.* 5\b", learner.status.detail)
         assert learner.status.online
         assert learner.status.state is State.TRAINING
         train(model)

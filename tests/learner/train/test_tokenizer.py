@@ -144,7 +144,7 @@ def test_a_name_is_downloaded_from_the_hub(tmp_path, monkeypatch, source):
     build_tokenizer(source).save(out)
     saved = json.loads((out / "tokenizer_config.json").read_text())
     assert (saved["eos_token"], saved["chat_template"]) == ("</s>", "{{ messages }}")
-    with pytest.raises(UsageError, match=r"org/modle is not a folder.*\(404 Client Error\)"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*org/modle.*\(404 Client Error\)"):
         build_tokenizer("org/modle")
 
 

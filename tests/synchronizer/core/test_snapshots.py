@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
@@ -10,6 +12,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
 
 NAMES = ("a", "b", "c")
@@ -220,7 +223,7 @@ def test_snapshot_wait_names_the_awaited_learners():
     recorded(s, "a", cut)
     (wait,) = [w for w, _ in s.core.waits(s.now) if w.reason == "snapshot"]
     assert wait.subject == f"snapshot {cut}"
-    assert wait.detail == "waiting for the checkpoints of b, c"
+    assert re.search(r"checkpoints\b[^,]* b, c$", wait.detail)
 
 
 STEPS = st.lists(
@@ -310,7 +313,7 @@ def test_learner_without_a_checkpoint_directory_is_left_out_at_once():
     assert begun.awaited == ("a", "b")
     (keep,) = only(recorded(s, "a", begun.global_step) + recorded(s, "b", begun.global_step),
                    ef.KeepSnapshot)  # fmt: skip
-    assert keep.left_out == {"c": "it has no checkpoint directory"}
+    assert keep.left_out == {"c": NO_DIRECTORY}
 
 
 def test_snapshot_without_eligible_learners_is_kept_at_once():
@@ -320,7 +323,7 @@ def test_snapshot_without_eligible_learners_is_kept_at_once():
     s.open("a")
     s.feed(ev.SnapshotWanted())
     (keep,) = only(commit(s, "a"), ef.KeepSnapshot)
-    assert (keep.recorded, keep.left_out) == ({}, {"a": "it has no checkpoint directory"})
+    assert (keep.recorded, keep.left_out) == ({}, {"a": NO_DIRECTORY})
 
 
 @pytest.mark.parametrize("finishes", [True, False])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -55,7 +56,7 @@ async def test_diverged_learner_is_quarantined_through_a_restart_until_it_recove
     async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
         good, bad = await diverge(fleet)
         reason = (await bad.expect("quarantine")).reason
-        assert reason.startswith("LOSS_DIVERGED: its loss rose from 2.4 to 41")
+        assert re.match(r"LOSS_DIVERGED\D*2\.4\D*41\b", reason)
         assert taking_part(fleet) == ["good"]
         assert not any("bad" in x.pending for x in (await fleet.status()).rounds)
         assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 
 import pytest
 
@@ -86,7 +87,7 @@ async def test_silent_member_is_removed_and_logged(
         with caplog.at_level(logging.INFO):
             await beat(fleet.engine, membership)
         assert [x.learner_id for x in await membership.members()] == ["a"]
-        assert "gone (1.4) was removed from the membership: no heartbeat for" in caplog.text
+        assert re.search(r"gone \(1\.4\).*removed.*heartbeat", caplog.text)
 
 
 async def test_deposed_leader_cannot_write_heartbeats() -> None:

@@ -79,7 +79,9 @@ def test_a_standby_is_sent_the_strategy_and_adopts_it_unless_it_has_another(stra
     for settings in (auto, given):
         check_settings(text, settings, ours())
         assert layout_from(description, settings) == layout
-    with pytest.raises(UsageError, match=f"strategy is tensor here and {strategy}") as caught:
+    with pytest.raises(
+        UsageError, match=f"^CONFIG_CONFLICT.*strategy.* tensor .*{strategy}"
+    ) as caught:
         check_settings(text, dataclasses.replace(auto, strategy="tensor"), ours())
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 

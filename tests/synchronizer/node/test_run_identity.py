@@ -90,7 +90,7 @@ def test_a_snapshot_is_restored_only_into_its_own_or_an_empty_store(tmp_path, sn
 
     store_a_run(other := tmp_path / "other/store", "other")
     before = contents(other)
-    with pytest.raises(UsageError, match="is a snapshot of another run"):
+    with pytest.raises(UsageError, match=r"^RUN_MISMATCH.*snapshots/1\.2"):
         restore_store(other, RUN, snapshots, "latest")
     assert contents(other) == before
 
@@ -109,7 +109,7 @@ async def test_a_new_run_refuses_a_used_folder_but_a_new_standby_starts(tmp_path
     store_a_run(tmp_path / "first", "first")
     run = settings_for(run_id=RUN)
     async with running(tmp_path / "second", 1, run, waits=False, snapshots=snapshots) as replica:
-        with pytest.raises(UsageError, match=r"RUN_MISMATCH.*a folder of its own"):
+        with pytest.raises(UsageError, match=r"^RUN_MISMATCH.*snapshots/1\.2.*folder"):
             await replica.serves()
     folder = replica.server._snapshot_folder
     await folder.check_at_start(has_peers=True)

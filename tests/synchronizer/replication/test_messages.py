@@ -350,7 +350,7 @@ def test_settings_that_differ_are_named() -> None:
 
 
 def test_settings_of_another_release_are_named() -> None:
-    with pytest.raises(DilocoError, match="shape is not known here and round at the leader"):
+    with pytest.raises(DilocoError, match=r"^CONFIG_CONFLICT.*shape[^;]*not known[^;]*round"):
         check_settings('{"shape":"round"}', SETTINGS, ours())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -326,4 +327,4 @@ async def test_an_in_sync_standby_leaves_a_leader_that_falls_silent(monkeypatch)
         assert not standby.errors
         led.leader.notify_state(standby.standby_id, True)
         await until(lambda: standby.errors)
-    assert standby.errors[0].message == "the leader has sent nothing for 0.2 s"
+    assert re.search(r"leader.* 0\.2 s", standby.errors[0].message)

@@ -7,6 +7,7 @@ import importlib
 import logging
 import pkgutil
 import random
+import re
 import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -244,7 +245,7 @@ async def test_learner_cannot_impersonate_another_by_any_method(
             assert error.entry.status == "PERMISSION_DENIED"
             assert error.exit_code == EXIT_INCOMPATIBLE
             assert is_fatal(error), "a learner stops, and says why"
-            assert "learner id 'a' was claimed by learner/b" in error.message
+            assert re.match(r"IDENTITY_MISMATCH.*'a'.*learner/b", str(error))
             assert fleet.refusals.calls[method, "IDENTITY_MISMATCH"] == 1
             assert f"{method} of learner/b at ipv4:127.0.0.1: IDENTITY_MISMATCH" in caplog.text
         await a.step()
@@ -365,9 +366,7 @@ def model() -> nn.Module:
 async def test_a_learner_with_the_certificate_of_another_stops_and_says_why() -> None:
     other = Identity(Role.LEARNER, "other", Proof.CERTIFICATE)
     async with serving(identify=lambda _: other) as fleet:
-        with pytest.raises(
-            DilocoError, match="learner id 'a' was claimed by learner/other"
-        ) as caught:
+        with pytest.raises(DilocoError, match=r"^IDENTITY_MISMATCH.*'a'.*learner/other") as caught:
             async with Learner(
                 model(), learner_id="a", address=fleet.address, join_timeout_s=PATIENCE_S
             ):

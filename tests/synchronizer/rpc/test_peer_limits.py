@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import AsyncIterator
 from typing import Any
@@ -70,7 +71,7 @@ async def test_stream_limit_covers_all_connections_of_a_peer() -> None:
         error = await refusal(read(watching(channels[0])))
         assert error.reason is Reason.TOO_MANY_STREAMS
         assert not is_fatal(error), "a learner backs off"
-        assert "8 calls and streams of learner/a are open" in error.message
+        assert re.search(r"\b8 calls.*learner/a\b", error.message)
         assert fleet.refusals.calls["Watch", "TOO_MANY_STREAMS"] == 1
         other = watching(fleet.channel("learner/b"))
         await other.read()

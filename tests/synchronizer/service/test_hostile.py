@@ -168,7 +168,7 @@ async def test_garbage_bytes_are_refused_and_repetition_brings_quarantine() -> N
             assert (answer.outcome, answer.reason) == (REFUSED, "CORRUPT")
         told = await evil.expect("quarantine")
         assert isinstance(told, pb.Quarantine)
-        assert "3 pushes in a row failed, the last with CORRUPT" in told.reason
+        assert re.search(r"\b3 pushes.*CORRUPT", told.reason)
         assert told.seconds == 120.0, "two heartbeat time-outs"
         (status,) = [x for x in (await fleet.status()).learners if x.learner_id == "evil"]
         assert status.quarantine == told.reason

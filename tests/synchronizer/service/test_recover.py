@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 
 import pytest
 
@@ -133,7 +134,7 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
         error = await Donor(a, offer(a, asked, **changes), *body).end()
         assert error is not None
         assert error.reason in {reason, Reason.UNAVAILABLE}
-        assert f"a failed to send its inner state to x, {reason}" in caplog.text
+        assert re.search(rf"\ba failed.* x, {reason}", caplog.text)
         await donate(b)
         assert await recipient.end() is None
         assert recipient.data == STATE

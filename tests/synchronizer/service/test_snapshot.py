@@ -12,6 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose, restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
@@ -150,7 +151,7 @@ async def test_learner_without_a_checkpoint_is_not_awaited() -> None:
         assert status.complete == name
         assert dict(status.left_out) == {
             "b": "DISK_FULL: no room",
-            "c": "it has no checkpoint directory",
+            "c": NO_DIRECTORY,
         }
 
 
@@ -274,7 +275,7 @@ async def test_a_snapshot_is_chosen_by_name_by_step_or_as_the_latest() -> None:
         assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
     with pytest.raises(UsageError, match="there are: none"):
         choose([], "latest")
-    with pytest.raises(UsageError, match="is not a snapshot name"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*'newest'.*TERM\.GLOBAL_STEP"):
         choose(there, "newest")
 
 

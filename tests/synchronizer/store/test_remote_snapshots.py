@@ -88,7 +88,7 @@ def test_an_interrupted_upload_is_not_complete_and_prunes_nothing(run, url, monk
         upload(run, url, stop)
     assert complete(url) == names
     assert load_published(tied_model(), str(url)) == 4
-    with pytest.raises(UsageError, match="there is no complete snapshot at"):
+    with pytest.raises(UsageError, match=r"^SNAPSHOT_NOT_FOUND.*snapshots/1\.6"):
         load_published(tied_model(), f"{url}/1.6")
 
 
@@ -105,7 +105,7 @@ def test_a_repeated_name_is_incomplete_while_its_files_are_replaced(run, url, mo
 def test_the_snapshots_of_another_run_are_left_alone(run, url):
     name = upload(run, url, run_id="other")
     for use in (lambda: RemoteSnapshots(url).check(RUN), lambda: upload(run, url)):
-        with pytest.raises(UsageError, match=r"of run 'other'.*a folder of its own"):
+        with pytest.raises(UsageError, match=r"^RUN_MISMATCH.*'other'.*'run-1'.*folder"):
             use()
     assert complete(url) == [name]
 

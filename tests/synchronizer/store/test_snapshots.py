@@ -387,7 +387,7 @@ def test_crash_during_restore_leaves_the_newest_round_or_the_snapshot(
 
 @pytest.mark.parametrize("text", ["", "1", "1.", "01.2", "1.2.3", "-1.2", "1.2 ", "../1.2", "a.b"])
 def test_invalid_snapshot_name_is_refused(text: str) -> None:
-    with pytest.raises(DilocoError, match="is not a snapshot name"):
+    with pytest.raises(DilocoError, match=r"^CONFIG_INVALID.*TERM\.GLOBAL_STEP"):
         SnapshotName.parse(text)
 
 
