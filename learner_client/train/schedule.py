@@ -10,7 +10,8 @@ from learner_client.train.settings import TrainSettings
 def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
     """Returns the learning rate: linear warm-up, then cosine decay to a share of the peak.
 
-    The clock is the latest known global step, interpolated by local steps. Learners therefore stay in phase, and one that joins late does not warm up again.
+    The clock is the latest known global step, interpolated by local steps. Learners therefore stay
+    in phase, and one that joins late does not warm up again.
 
     Args:
         global_step: the estimate, at least 0; the schedule stays at its end beyond
