@@ -20,6 +20,7 @@ from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer
 from learner_client.transport.buffers import download_buffers
+from learner_client.transport.compatibility import if_implemented
 from learner_client.transport.leaders import LeaderSearch, search_for
 
 _NAME = "export"
@@ -82,12 +83,9 @@ async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel
         )
     layout = layout_in(settings, tensors_from(run.tensors))
     cut = await Observer(search, layout, settings, name=_NAME, scratch=scratch).catch_up()
-    try:
+    buffers = None
+    with if_implemented():
         buffers = await download_buffers(search.transport, settings.run_id)
-    except DilocoError as error:
-        if error.reason is not Reason.UNIMPLEMENTED:
-            raise
-        buffers = None  # a synchronizer of an earlier release keeps none
     return PublishedModel(
         run_id=settings.run_id,
         global_step=cut.global_step,

@@ -12,7 +12,7 @@ import contextlib
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
@@ -31,6 +31,7 @@ from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import Link
 from learner_client.transport.buffers import download_buffers, upload_buffers
+from learner_client.transport.compatibility import if_implemented
 
 _LOG = logging.getLogger("learner_client")
 
@@ -285,28 +286,21 @@ class BufferSync:
             buffers=header,
             is_last=offer.is_last,
         )
-        with self._tolerating_earlier_release():
+        with if_implemented(self._warn_unimplemented):
             await upload_buffers(link.transport, message, payload)
 
     async def _receive(self, link: Link) -> Tensors:
         assert self._exchange.grant is not None, "joined"
         run_id, found = self._exchange.grant.settings.run_id, None
-        with self._tolerating_earlier_release():
+        with if_implemented(self._warn_unimplemented):
             found = await download_buffers(link.transport, run_id, self._learner_id)
         return (
             {} if found is None else (await link.runtime.offload(lambda: decode_buffers(found)))[0]
         )
 
-    @contextlib.contextmanager
-    def _tolerating_earlier_release(self) -> Iterator[None]:
-        """Turns UNIMPLEMENTED into a warning. A failover may reach an upgraded synchronizer."""
-        try:
-            yield
-        except DilocoError as error:
-            if error.reason is not Reason.UNIMPLEMENTED:
-                raise
-            self._warn_once(
-                "unimplemented",
-                "the synchronizer does not keep buffers, such as BatchNorm statistics: they stay "
-                "this learner's own and are missing from exports; upgrade the synchronizer",
-            )
+    def _warn_unimplemented(self) -> None:
+        self._warn_once(
+            "unimplemented",
+            "the synchronizer does not keep buffers, such as BatchNorm statistics: they stay "
+            "this learner's own and are missing from exports; upgrade the synchronizer",
+        )

@@ -12,8 +12,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS, MIN_STRIPED_BYTES
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.v1 import types_pb2
+from learner_client.transport.compatibility import stripe_probe
 from learner_client.transport.rotating import RotatingConnection
 
 _LOG = logging.getLogger("learner_client")
@@ -133,10 +132,7 @@ class ExtraConnections:
 
     async def _probe(self) -> int:
         """Measures one round trip, and returns the connections that the synchronizer allows."""
-        # Release 0.1.0 takes this for the fetch of an unknown update, and sends nothing.
-        request = pb.WatchRequest(
-            watcher_id="probe", fetch=types_pb2.UpdateName(), asks_for_stripes=True
-        )
+        request = stripe_probe()
         loop, offered = asyncio.get_running_loop(), 1
         began = loop.time()
         call = self._control.stream(

@@ -9,9 +9,18 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Final, Self
 
-from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, ours, spoken_from
+from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
+from decoupled_diloco.protocol import (
+    PROTOCOL_VERSION,
+    UNNEGOTIATED,
+    Spoken,
+    agree,
+    ours,
+    spoken_from,
+)
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import replication_pb2
+from decoupled_diloco.v1 import replication_pb2, synchronizer_pb2
+from decoupled_diloco.values.versions import DigestKind
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +49,41 @@ class StandbySupport:
             keeps_buffers=hello.keeps_buffers,
             applies_log=hello.applies_log,
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WatcherSupport:
+    """The abilities of a learner or an observer that receives updates.
+
+    Attributes:
+        is_current: whether it is newer than release 0.1.0.
+        protocol: the protocol version, which selects the checksum of payloads.
+        digest_kind: the digest by which it verifies a published copy.
+        fetches_ranges: whether it can fetch updates from shards.
+        max_chunk_bytes: the largest chunk that both sides accept.
+    """
+
+    is_current: bool
+    protocol: int
+    digest_kind: DigestKind
+    fetches_ranges: bool
+    max_chunk_bytes: int
+
+    @classmethod
+    def of(cls, request: synchronizer_pb2.WatchRequest) -> Self:
+        """Decodes a request, which carries no protocol version."""
+        is_current = request.checks_xxh3
+        return cls(
+            is_current=is_current,
+            protocol=PROTOCOL_VERSION if is_current else UNNEGOTIATED,
+            digest_kind=DigestKind.XXH3 if is_current else DigestKind.SHA256,
+            fetches_ranges=is_current and request.fetches_ranges,
+            max_chunk_bytes=agreed_chunk_bytes(request.max_chunk_bytes),
+        )
+
+    def codec_name(self, codec: str) -> str:
+        """Returns the name by which the watcher knows a codec."""
+        return codec if self.is_current else released_name(codec)
 
 
 _NEWER_SETTINGS: Final = (
