@@ -22,7 +22,7 @@ _FORMAT: Final = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cut:
+class SnapshotCut:
     """Identifies the snapshot for which a state was captured, partway through a step boundary.
 
     Attributes:
@@ -55,7 +55,7 @@ class SavedState:
     local_step: int
     counters: Counters
     published: dict[int, tuple[Version, torch.Tensor]]
-    cut: Cut | None = None
+    cut: SnapshotCut | None = None
     leases: SavedLeases | None = None
     trace: bytes = b""
     origin: Origin = field(default_factory=Origin)
@@ -181,8 +181,8 @@ def _totals_from(rows: torch.Tensor) -> list[Totals]:
     return [Totals(num_steps=int(steps), num_tokens=int(tokens)) for steps, tokens in rows.tolist()]
 
 
-def _cut_from(row: torch.Tensor) -> Cut:
+def _cut_from(row: torch.Tensor) -> SnapshotCut:
     term, global_step, num_tokens = (int(value) for value in row.tolist())
     if min(term, global_step, num_tokens) < 0:
         raise ValueError("the snapshot's cut has a negative number")
-    return Cut(name=SnapshotName(term, global_step), num_tokens=num_tokens)
+    return SnapshotCut(name=SnapshotName(term, global_step), num_tokens=num_tokens)

@@ -9,7 +9,7 @@ from typing import Final
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
-from learner_client.checkpoint.saved_state import Cut, SavedState
+from learner_client.checkpoint.saved_state import SavedState, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import Progress, SavedLeases
 from learner_client.model.parameters import CapturesAhead, Parameters
@@ -36,7 +36,7 @@ class Boundary:
         self._parameters = parameters
         self._ahead = parameters if isinstance(parameters, CapturesAhead) else None
         self._exchange = exchange
-        self._cut: Cut | None = None
+        self._cut: SnapshotCut | None = None
 
     def cross(
         self,
@@ -65,7 +65,7 @@ class Boundary:
             is_beyond = self._exchange.snapshots.is_beyond
             beyond = [update for update in updates if is_beyond(update.version)]
             self._write_or_void([u for u in updates if not is_beyond(u.version)], progress)
-            is_captured = self._record(Cut(name=name, num_tokens=num_tokens), capture)
+            is_captured = self._record(SnapshotCut(name=name, num_tokens=num_tokens), capture)
             self.write(beyond)
         else:
             self._write_or_void(updates, progress)
@@ -163,7 +163,7 @@ class Boundary:
         if saved.cut is not None:
             self._finish(saved.cut)
 
-    def _finish(self, cut: Cut) -> None:
+    def _finish(self, cut: SnapshotCut) -> None:
         """Completes the boundary that a snapshot interrupted, with its copies and its report."""
         self.copy_due()
         self._exchange.report(
@@ -174,7 +174,7 @@ class Boundary:
             progress=self._exchange.data.progress,
         )
 
-    def _record(self, cut: Cut, capture: Callable[[], TrainingState]) -> bool:
+    def _record(self, cut: SnapshotCut, capture: Callable[[], TrainingState]) -> bool:
         self._cut = cut
         state: TrainingState | None = None
         try:

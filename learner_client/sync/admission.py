@@ -23,7 +23,7 @@ from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.transport.base import Transport
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import fetch_run
@@ -38,7 +38,7 @@ class Admission:
         saved: the state to resume from.
     """
 
-    def __init__(self, link: Link, search: LeaderSearch, saved: SavedState | None) -> None:
+    def __init__(self, link: LearnerLink, search: LeaderSearch, saved: SavedState | None) -> None:
         self._link = link
         self._search = search
         self._saved = saved

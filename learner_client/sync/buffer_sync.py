@@ -29,7 +29,7 @@ from learner_client.errors import some_of
 from learner_client.model.buffer_payloads import decode_buffers, encode_buffers, float_arrays
 from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.state.exchange import Exchange
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.transport.buffers import download_buffers, upload_buffers
 from learner_client.transport.compatibility import if_implemented
 
@@ -205,7 +205,7 @@ class BufferSync:
 
     # -- event loop ------------------------------------------------------------------------
 
-    async def seed(self, link: Link) -> None:
+    async def seed(self, link: LearnerLink) -> None:
         """Sends the initial buffers ahead of the fragments, so that every joiner finds them.
 
         Raises:
@@ -214,7 +214,7 @@ class BufferSync:
         if self._buffers is not None:
             await self._send(link, _Offer(tensors=self._sound, global_step=0, is_last=False))
 
-    async def run(self, link: Link) -> None:
+    async def run(self, link: LearnerLink) -> None:
         """Sends offers and serves fetches, across connections, until it is cancelled."""
         if self._buffers is None:
             return
@@ -243,7 +243,7 @@ class BufferSync:
                 stopped = DilocoError(Reason.UNAVAILABLE, "the learner has stopped")
                 self._fetches.popleft().set_exception(self._exchange.failure or stopped)
 
-    async def flush(self, link: Link) -> None:
+    async def flush(self, link: LearnerLink) -> None:
         """Before leaving: gives a pending offer a moment to arrive."""
         # Without timeouts, this would wait forever on a broken connection.
         if link.runtime.has_time and self._exchange.connection.online:
@@ -253,7 +253,7 @@ class BufferSync:
                         self._progress.clear()
                         await self._progress.wait()
 
-    async def _attempt(self, link: Link, offer: _Offer | None) -> bool:
+    async def _attempt(self, link: LearnerLink, offer: _Offer | None) -> bool:
         """Sends the offer, or without one serves the oldest fetch; False if it is to be retried."""
         try:
             if offer is not None:
@@ -272,7 +272,7 @@ class BufferSync:
                 self._warn_once(error.reason, f"its buffers were refused: {error}")
         return True
 
-    async def _send(self, link: Link, offer: _Offer) -> None:
+    async def _send(self, link: LearnerLink, offer: _Offer) -> None:
         header, payload = buffers_pb2.BufferHeader(global_step=offer.global_step), b""
         if (tensors := offer.tensors) is not None:
             encoded = await link.runtime.offload(
@@ -289,7 +289,7 @@ class BufferSync:
         with if_implemented(self._warn_unimplemented):
             await upload_buffers(link.transport, message, payload)
 
-    async def _receive(self, link: Link) -> Tensors:
+    async def _receive(self, link: LearnerLink) -> Tensors:
         assert self._exchange.grant is not None, "joined"
         run_id, found = self._exchange.grant.settings.run_id, None
         with if_implemented(self._warn_unimplemented):

@@ -22,7 +22,7 @@ from learner_client.core.learner_core import LearnerCore
 from learner_client.core.progress import ProgressMeter, Watchdog
 from learner_client.model.inner_state import InnerState
 from learner_client.state.grants import Grant
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.sync.state_transfer import OutgoingState
 
 _LOG = logging.getLogger("learner_client")
@@ -125,7 +125,7 @@ class Donor:
         copier: makes the copies.
     """
 
-    def __init__(self, link: Link, copier: StateCopier) -> None:
+    def __init__(self, link: LearnerLink, copier: StateCopier) -> None:
         self._link = link
         self._copier = copier
         self._task: asyncio.Task[None] | None = None
@@ -174,7 +174,7 @@ class _Donation:
     """
 
     def __init__(
-        self, link: Link, copier: StateCopier, donate: synchronizer_pb2.Donate, grant: Grant
+        self, link: LearnerLink, copier: StateCopier, donate: synchronizer_pb2.Donate, grant: Grant
     ) -> None:
         self._link = link
         self._donate = donate

@@ -11,7 +11,7 @@ from learner_client.core.origin import Fallback
 from learner_client.model.inner_state import InnerState, Repairable
 from learner_client.state.grants import Grant
 from learner_client.sync.donor import Donor, StateCopier
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.sync.recovery import Recoverer
 from learner_client.sync.watcher import Watcher
 
@@ -73,7 +73,7 @@ class InnerWork:
 
     # -- in the event loop -----------------------------------------------------------------
 
-    def begin(self, link: Link, watcher: Watcher) -> None:
+    def begin(self, link: LearnerLink, watcher: Watcher) -> None:
         """Sets up donation and recovery when the background work starts.
 
         Args:

@@ -12,7 +12,7 @@ from decoupled_diloco.values.versions import Incarnation
 from learner_client.core.retry import Backoff
 from learner_client.data.leases import Lease
 from learner_client.state.grants import Grant
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
 _FULL_S: Final = 1.0
@@ -28,7 +28,7 @@ class Leaser:
         wanted: set when another lease may be needed.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: LearnerLink) -> None:
         self._link = link
         self._request: tuple[Incarnation, str] | None = None
         self.wanted = asyncio.Event()

@@ -34,7 +34,7 @@ class Identity:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Link:
+class LearnerLink:
     """One learner's connection and state, shared by all of its streams."""
 
     identity: Identity

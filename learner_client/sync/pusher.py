@@ -23,7 +23,7 @@ from learner_client.model.captures import PushWork
 from learner_client.model.tensors import floats_of
 from learner_client.state.grants import Grant
 from learner_client.sync.feedback import Feedback
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.sync.push_messages import (
     Ranges,
     encode,
@@ -100,7 +100,7 @@ class Pusher:
 
     def __init__(
         self,
-        link: Link,
+        link: LearnerLink,
         on_unknown: Callable[[DilocoError], None],
         notify: Callable[[synchronizer_pb2.ReportRequest], None] = lambda _: None,
     ) -> None:

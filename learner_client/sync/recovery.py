@@ -1,4 +1,4 @@
-"""Recovers a peer's inner state before training starts (paper section 7.2).
+"""Recovers a peer's inner state before training starts (paper appendix E.3).
 
 The parameters arrive on the watch stream, as for any learner. Later updates wait for the first step
 boundary. A recovered learner's counters therefore start at 0 for every fragment, and its first
@@ -22,7 +22,7 @@ from learner_client.core.origin import Fallback
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
 from learner_client.model.inner_state import DisposableState, InnerState, Repairable
 from learner_client.state.grants import Grant
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.sync.state_transfer import IncomingState
 from learner_client.sync.watcher import Watcher
 
@@ -58,7 +58,11 @@ class Recoverer:
     """
 
     def __init__(
-        self, link: Link, inner_state: InnerState, watcher: Watcher, fallback: Fallback | None
+        self,
+        link: LearnerLink,
+        inner_state: InnerState,
+        watcher: Watcher,
+        fallback: Fallback | None,
     ) -> None:
         self.has_recovered = False
         self._fallback = fallback

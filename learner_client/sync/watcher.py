@@ -19,7 +19,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant, Update
-from learner_client.sync.link import Link
+from learner_client.sync.link import LearnerLink
 from learner_client.sync.prefetch import Prefetcher
 from learner_client.sync.push_messages import ranges_at
 from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_ranges, apply_update
@@ -52,7 +52,7 @@ class Watcher:
             replaced them.
     """
 
-    def __init__(self, link: Link, held: Mapping[int, tuple[Version, torch.Tensor]]) -> None:
+    def __init__(self, link: LearnerLink, held: Mapping[int, tuple[Version, torch.Tensor]]) -> None:
         self._link = link
         self._held: Held = dict(held)
         self._is_current = not held

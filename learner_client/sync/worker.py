@@ -34,7 +34,7 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.keeper import StateKeeper
 from learner_client.sync.lease_client import Leaser
-from learner_client.sync.link import Identity, Link
+from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.pusher import Pusher
 from learner_client.sync.routes import Routes
 from learner_client.sync.watcher import Watcher
@@ -150,7 +150,7 @@ class Worker:
     async def run(self) -> None:
         """Does the background work until it is stopped or nothing is left to do."""
         self._loop = asyncio.get_running_loop()
-        link = Link(
+        link = LearnerLink(
             identity=self._identity,
             exchange=self._exchange,
             parameters=self._parameters,
@@ -181,7 +181,7 @@ class Worker:
             await link.transport.aclose()
             self._exchange.ended()
 
-    async def _serve(self, link: Link) -> None:
+    async def _serve(self, link: LearnerLink) -> None:
         """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
         try:
             if self._keeper.is_active:
@@ -195,7 +195,7 @@ class Worker:
                 DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
             )
 
-    async def _restore(self, link: Link) -> None:
+    async def _restore(self, link: LearnerLink) -> None:
         """Waits for a leader, whose run decides which checkpoint the join must describe."""
         began: float | None = None
         while True:
@@ -216,7 +216,7 @@ class Worker:
         pause_s = self._backoff.failed(self._runtime.rng.random())
         await self._runtime.sleep(self._search.pause_s(pause_s))
 
-    async def _stay_connected(self, link: Link) -> None:
+    async def _stay_connected(self, link: LearnerLink) -> None:
         """Reconnects until the learner is fenced, refused or finished.
 
         A learner that is training keeps its incarnation and only reopens its streams. It rejoins
@@ -256,7 +256,7 @@ class Worker:
             await pusher.aclose()
 
     async def _session(
-        self, link: Link, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
+        self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
     ) -> None:
         """Runs one connection, from a successful join until it is lost."""
         self._notices.clear()
@@ -280,7 +280,7 @@ class Worker:
         )
         await together(*streams)
 
-    def _progress(self, link: Link) -> tuple[bool, int]:
+    def _progress(self, link: LearnerLink) -> tuple[bool, int]:
         """Returns whether updates can arrive, and a count that rises with each of their chunks."""
         connection = self._exchange.connection
         may_come = connection.online and connection.state is not State.FINISHED
@@ -315,7 +315,7 @@ class Worker:
             self._exchange.join_progress.reach("seed", fragment.index)
         self._exchange.on_event(Event.SEEDED)
 
-    async def _report(self, link: Link, grant: Grant, pusher: Pusher) -> None:
+    async def _report(self, link: LearnerLink, grant: Grant, pusher: Pusher) -> None:
         """Runs the bidirectional report stream."""
         self._turn = turn = object()
         requests = self._report_requests(link, grant, turn)
@@ -396,7 +396,7 @@ class Worker:
         self._wake.set()
 
     async def _report_requests(
-        self, link: Link, grant: Grant, turn: object
+        self, link: LearnerLink, grant: Grant, turn: object
     ) -> AsyncGenerator[synchronizer_pb2.ReportRequest, None]:
         yield synchronizer_pb2.ReportRequest(
             hello=synchronizer_pb2.ReportHello(
@@ -445,7 +445,7 @@ class Worker:
                 heartbeat = synchronizer_pb2.Heartbeat(clock=link.clock(), idle_seconds=idle_s)
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
 
-    async def _leave(self, link: Link) -> None:
+    async def _leave(self, link: LearnerLink) -> None:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
         grant, state = self._exchange.grant, self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):

@@ -33,7 +33,7 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 class ScheduleClock:
-    """The latest known global step, interpolated by local steps (paper section 12, item 7).
+    """The latest known global step, interpolated by local steps.
 
     Args:
         per_step: global steps per inner step, P / H.

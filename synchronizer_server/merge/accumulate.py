@@ -1,4 +1,4 @@
-"""Merges contributions into one outer gradient by weighted average or RDA (paper section 2).
+"""Merges contributions into one outer gradient by weighted average or RDA (paper appendix D.2).
 
 RDA (radial-directional averaging) keeps the length of one learner's outer gradient where a plain
 average of nearly orthogonal vectors would shrink it. For each unit (a tensor, a fragment or a row),
