@@ -14,7 +14,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
 from diloco_fleet.local.corpus_options import corpus_options
-from diloco_fleet.local.prepare import with_corpus, with_corpus_hash, write_run
+from diloco_fleet.local.prepare import with_corpus, with_known_hash, write_run
 from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
@@ -71,7 +71,8 @@ def command(
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     with hold_run(files):
-        resolved = (with_corpus_hash if settings_only else with_corpus)(files, resolved)
+        known = with_known_hash(files, resolved) if settings_only else None
+        resolved = known or with_corpus(files, resolved, is_only_copy=False)
         write_run(files, resolved)
         with storage_errors(files.synchronizer_config, "writing"):
             write_file(files.synchronizer_config, _synchronizer_toml(resolved))

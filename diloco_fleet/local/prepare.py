@@ -15,7 +15,7 @@ from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.progress import reading_progress
 from diloco_fleet.local.settings import Resolved
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.corpus import describe_sources, open_corpus
+from learner_client.train.corpus import INDEXED, describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
 from learner_client.train.model_config import model_for
 from learner_client.train.prepared import prepared_info
@@ -63,11 +63,12 @@ def existing_run(*roots: Path) -> RunFiles:
     )
 
 
-def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
+def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = True) -> Resolved:
     """Writes the corpus if it is missing; returns the settings with its hash and length.
 
     The notes of the result say what was read and skipped. A user's command brings its own data and
-    has no corpus.
+    has no corpus. Only a new run's only copy is indexed unasked, because the format changes the
+    hash, and containers prepare their copies again after an upgrade.
 
     Raises:
         UsageError: DATA_MISSING, DATA_EMPTY, DATA_BINARY, DATA_MISMATCH, CONFIG_INVALID.
@@ -88,8 +89,13 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
                 fleet.data,
                 files.data,
                 on_progress=on_progress,
+                prefers_index=is_only_copy and not trainer.corpus_hash,
                 **{name: getattr(fleet, name) for name in READING},
             )
+        if info.format_version == INDEXED:  # The run's file then gives the same corpus again.
+            value = dataclasses.replace(fleet, corpus_format="indexed")
+            loaded = dataclasses.replace(resolved.fleet, value=value)
+            resolved = dataclasses.replace(resolved, fleet=loaded)
     model_for(trainer, info, files.data)  # rejects a model that does not fit its data
     notes += describe_sources(files.data, info)
     resolved = dataclasses.replace(
@@ -98,18 +104,18 @@ def with_corpus(files: RunFiles, resolved: Resolved) -> Resolved:
     return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
 
 
-def with_corpus_hash(files: RunFiles, resolved: Resolved) -> Resolved:
-    """Like `with_corpus`, but writes none if the settings or a prepared corpus give its hash."""
+def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
+    """Replaces `with_corpus` if the run has none, and a setting or a prepared one has its hash."""
     run, trainer = resolved.run.value, resolved.trainer.value
     if resolved.command or files.data.exists():
-        return with_corpus(files, resolved)
+        return None
     # A hash in the run's own file stems from the sources of an earlier call.
     is_given = resolved.trainer.origins["corpus_hash"] != "file" or not files.config.exists()
     if is_given and trainer.corpus_hash and (run.data_mode != "leases" or run.data_length):
         return resolved
     if info := prepared_info(resolved.fleet.value.data):
         return resolved.with_corpus(info.hash, info.num_samples(trainer.sequence_length))
-    return with_corpus(files, resolved)
+    return None
 
 
 def check_stores(files: RunFiles, resolved: Resolved) -> None:

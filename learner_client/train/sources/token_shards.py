@@ -155,7 +155,7 @@ def _evident_dtype(file: DataFile, head: bytes) -> np.dtype[Any]:
                 return dtype
         if np.mean(pairs[1::2] < 16) > 0.75 and np.mean(pairs[::2] < 16) < 0.4 and len(ids) > 64:
             raise unknown_width(file, "it looks like 32-bit ids behind an unknown header")
-    if _looks_like_bytes(pairs):
+    if _looks_like_bytes(pairs[pairs != 0]):  # Padding is alike in both bytes.
         raise unknown_width(file, "it looks like 8-bit values")
     return np.dtype("<u2")
 

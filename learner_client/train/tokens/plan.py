@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,6 +17,8 @@ from learner_client.train.sources.summary import MAX_BAD_FRACTION, Summary
 from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
 from learner_client.train.tokens.mixture import TURNS
 from learner_client.train.tokens.parts import Task, tasks_for
+
+logger = logging.getLogger(__name__)
 
 _FORMATS: Final = (AUTO, "packed", "indexed")
 _INDEXED_FROM_BYTES: Final = 1 << 30
@@ -32,7 +35,9 @@ class CorpusOptions:
         data_weights: a number for each source, or several separated by commas.
         held_out_data: sources to evaluate on.
         held_out_fraction: share of the tokens kept for evaluation, without such sources.
-        corpus_format: ``packed``, ``indexed``, or ``auto`` to choose by size.
+        corpus_format: ``packed``, ``indexed``, or ``auto``, which is indexed with weights.
+        prefers_index: whether ``auto`` is also indexed for large data. It must be False where
+            another machine may have prepared the run's corpus with an earlier release.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT.
@@ -45,6 +50,7 @@ class CorpusOptions:
     held_out_data: Sequence[str] = ()
     held_out_fraction: float = 0.05
     corpus_format: str = AUTO
+    prefers_index: bool = False
 
     def __post_init__(self) -> None:
         if not 0.0 < self.held_out_fraction < 1.0:
@@ -103,9 +109,7 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         for source, share in zip(sources, shares, strict=False)
     ]
     notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
-    is_indexed = options.corpus_format == "indexed"
-    if options.corpus_format == AUTO:
-        is_indexed = bool(shares) or sum(x.file.size for x in entries) >= _INDEXED_FROM_BYTES
+    is_indexed = _is_indexed(options, sum(x.file.size for x in entries))
     return Plan(
         train=tasks_for(entries, in_place=is_indexed),
         held_out=tasks_for(held_out.entries, in_place=True),
@@ -113,6 +117,19 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         is_indexed=is_indexed,
         summary=Summary(skipped=skipped, warnings=train.warnings, notes=notes),
     )
+
+
+def _is_indexed(options: CorpusOptions, num_bytes: int) -> bool:
+    if options.corpus_format != AUTO or options.data_weights:
+        return options.corpus_format != "packed"
+    is_large = num_bytes >= _INDEXED_FROM_BYTES
+    if is_large and not options.prefers_index:
+        logger.warning(
+            "%.1f GB of data are packed into one file, which every learner reads at each start; "
+            "for a new run, give --corpus-format indexed",
+            num_bytes / 1e9,
+        )
+    return is_large and options.prefers_index
 
 
 def _shares(weights: Sequence[str | float], num_sources: int) -> list[float]:

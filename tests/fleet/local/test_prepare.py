@@ -14,8 +14,10 @@ from decoupled_diloco.config.loading import load_settings
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.prepare import command
+from diloco_fleet.local.prepare import with_corpus
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.run_files import RunFiles
-from learner_client.train.corpus import open_corpus
+from learner_client.train.corpus import INDEXED, PACKED, open_corpus, read_info
 from learner_client.train.data import batch_of
 from synchronizer_server.cli import SECTIONS
 from synchronizer_server.server import read_key
@@ -173,3 +175,14 @@ def test_a_key_with_countless_dots_is_refused(tmp_path: Path, form: str) -> None
     (config := tmp_path / "a.toml").write_text(form.format('a."b".' * 50_000 + "c"))
     with pytest.raises(UsageError, match="nested more than"):
         prepare(tmp_path / "run", f"--config={config}")
+
+
+def test_only_a_new_local_run_indexes_large_data_unasked(tmp_path, text, monkeypatch) -> None:
+    monkeypatch.setattr("learner_client.train.tokens.plan._INDEXED_FROM_BYTES", 1)
+    prepare(tmp_path / "pod", data=text)
+    assert read_info(tmp_path / "pod/data").format_version == PACKED
+    for name, file, kind in (("new", None, INDEXED), ("old", tmp_path / "pod/config.toml", PACKED)):
+        given = resolve({"data": (str(text),)}, {}, file, default_run_id=name)
+        fleet = with_corpus(RunFiles(tmp_path / name), given).fleet.value
+        assert read_info(tmp_path / name / "data").format_version == kind
+        assert (fleet.corpus_format == "indexed") == (kind == INDEXED)

@@ -494,7 +494,8 @@ def test_the_width_of_ordinary_ids_is_evident(folder, read, dtype, vocab_size):
 
 
 def test_a_long_run_of_zeros_gets_a_warning(tmp_path, folder, read):
-    read(folder({"a.bin": SHARDS["nanogpt.bin"] + bytes(40_000)}))
+    ids = np.random.RandomState(0).randint(50_000, size=600).astype("<u2")
+    read(folder({"a.bin": ids.tobytes() + bytes(40_000)}))
     assert "a.bin has 16,384 or more zeros" in load_summary(tmp_path / "out").warnings[0]
 
 
