@@ -1,18 +1,24 @@
-"""Snapshots, restore and export against a real S3 server on loopback."""
+"""Snapshots, restore, export and training data against a real S3 server on loopback."""
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 import shutil
 import socket
 import subprocess
 import sys
+import time
 
+import numpy as np
 import pytest
 import s3fs
 import safetensors.torch
 
+from benchmarks.harness.process import check_running, wait_for
+from benchmarks.speed.corpus import losses_of, prepare, start_fleet
+from decoupled_diloco.errors import EXIT_DRAINED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
@@ -108,3 +114,31 @@ def test_an_unreachable_server_gives_one_error(tmp_path):
     assert line.startswith("error: UNAVAILABLE: listing s3://bucket failed")
     assert "check AWS_ENDPOINT_URL" in line
     assert done.returncode == 75
+
+
+@pytest.mark.release
+def test_two_learners_train_from_shards_through_an_outage(tmp_path, monkeypatch):
+    """The corpus has 32 MB and each cache 8 MB. The server is killed, and returns after 30 s."""
+    (storage := tmp_path / "s3").mkdir()
+    with contextlib.ExitStack() as stack:
+        with s3_server(storage) as endpoint:
+            monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
+            client = s3fs.S3FileSystem(endpoint_url=endpoint, key=KEY, secret=SECRET)
+            client.mkdir("corpus")
+            for number in range(8):
+                ids = (np.arange(2_000_000) + number) % 61
+                client.pipe_file(f"corpus/train-{number}.bin", ids.astype("<u2").tobytes())
+            prepare(tmp_path / "run", "s3://corpus", num_learners=2)
+            assert not (tmp_path / "run/data/shards").exists()
+            learners = start_fleet(stack, tmp_path / "run", 2, "--data-cache-mb=8")
+            wait_for(lambda: all(len(losses_of(x)) >= 5 for x in learners), learners)
+        time.sleep(30)  # The length of the outage is what is tested.
+        check_running(learners)
+        before = {x: len(losses_of(x)) for x in learners}
+        with s3_server(storage):
+            wait_for(lambda: all(len(losses_of(x)) >= before[x] + 50 for x in learners), learners)
+        for learner in learners:
+            assert "retrying" in learner.output()
+            assert len({x["incarnation"] for x in learner.answers() if "incarnation" in x}) == 1
+            assert losses_of(learner)[-1] < losses_of(learner)[0] / 2
+            assert learner.stop() == EXIT_DRAINED, "a stop does not wait for the server"

@@ -34,12 +34,17 @@ KEY, SECRET = "test-key", "test-secret"
 
 @contextlib.contextmanager
 def s3_server(folder: Path, host: str = "127.0.0.1") -> Iterator[str]:
-    """Runs SeaweedFS, which accepts only KEY and SECRET, and yields its endpoint."""
+    """Runs SeaweedFS, which accepts only KEY and SECRET, and yields its endpoint.
+
+    Started again in the same folder, it has the same endpoint and objects.
+    """
     credentials = [{"accessKey": KEY, "secretKey": SECRET}]
     identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
     names = [f"{x}.port{y}" for x in ("master", "volume", "filer", "s3") for y in ("", ".grpc")]
-    ports = dict(zip(names, free_ports(*[0] * len(names)), strict=True))
+    if not (kept := folder / "ports.json").exists():
+        kept.write_text(json.dumps(free_ports(*[0] * len(names))))
+    ports = dict(zip(names, json.loads(kept.read_text()), strict=True))
     command = [
         "weed", "server", f"-dir={folder}", f"-ip={host}", f"-ip.bind={host}",
         "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=256",
