@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import Layout, Strategy, build_layout
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
@@ -161,7 +161,7 @@ class _Run(NamedTuple):
     def decode(cls, data: bytes) -> _Run:
         run = names.unseal(data)
         with _parsing():
-            layout = _layout_of(run["description"]["layout"])
+            layout = names.described_layout(run["description"]["layout"])
             return cls(run["run_id"], layout, names.unshared_parameters(run["description"]))
 
     def decode_round(self, data: bytes) -> StoredRound[_Round]:
@@ -251,15 +251,6 @@ def _allow_open_files(count: int) -> None:
     if 0 <= soft < 2 * count:
         wanted = soft + count if hard < 0 else min(soft + count, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def _layout_of(described: dict[str, Any]) -> Layout:
-    return build_layout(
-        names.described_tensors(described),
-        strategy=Strategy(described["strategy"]),
-        num_fragments=described["num_fragments"],
-        overlap=0,
-    )
 
 
 def _read_buffers(path: Path) -> BufferSet | None:

@@ -6,19 +6,18 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
-from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.versions import DigestKind, Version
+from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.shard_updates import relay_fetch
+from synchronizer_server.rpc.compatibility import WatcherSupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
 from synchronizer_server.rpc.stripes import WatchStripes
@@ -129,15 +128,11 @@ class _Watcher:
         self._engine = engine
         self._stripes = stripes
         self._learner_id = learner_id
-        self._is_current = request.checks_xxh3
-        self._fetches_ranges = bool(
-            request.fetches_ranges and request.checks_xxh3 and engine.fragments.addresses
-        )
-        self._max_chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
-        self._protocol = PROTOCOL_VERSION if request.checks_xxh3 else UNNEGOTIATED
+        self._support = WatcherSupport.of(request)
+        self._fetches_ranges = self._support.fetches_ranges and bool(engine.fragments.addresses)
         self._held = held_from(request.held, engine.updates.num_fragments)
         if learner_id is not None:
-            engine.rounds.codecs.record_version(learner_id, is_current=self._is_current)
+            engine.rounds.codecs.record_version(learner_id, is_current=self._support.is_current)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
@@ -156,13 +151,13 @@ class _Watcher:
             yield pb.WatchResponse(header=self._announce(fragment))
             return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
-        kind = DigestKind.XXH3 if self._is_current else DigestKind.SHA256
+        kind = self._support.digest_kind
         planned = await engine.fragments.updates_for(fragment, self._held.get(fragment), kind)
         with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
             for update, result in planned:
-                if self._protocol not in update.digests:
+                if self._support.protocol not in update.digests:
                     await engine.deps.committer.digest_runner.submit(
-                        partial(update.digest, self._protocol)
+                        partial(update.digest, self._support.protocol)
                     )
                 header = self._header(update, result)
                 async for message in self._stripes.send(
@@ -192,7 +187,7 @@ class _Watcher:
 
     def _chunk_bytes(self) -> int:
         carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
-        return min(carried, self._max_chunk_bytes)
+        return min(carried, self._support.max_chunk_bytes)
 
     def _resolved(self, fragment: int) -> Version | None:
         held = self._held.get(fragment)
@@ -205,10 +200,10 @@ class _Watcher:
             base=None if update.base is None else version_to(self._held[update.fragment]),
             result=version_to(result),
             encoding=types_pb2.Encoding(
-                codec=update.codec if self._is_current else released_name(update.codec),
+                codec=self._support.codec_name(update.codec),
                 num_elements=update.num_elements,
                 payload_bytes=len(update.payload),
-                digest=update.digest(self._protocol),
+                digest=update.digest(self._support.protocol),
             ),
             clock=self._engine.clock_message(),
         )

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Role, TensorSpec
+from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
 
 STORE_FORMAT: Final = 1
 """Format of the run's description, the buffers and manifests, and of record files without logs."""
@@ -124,6 +124,16 @@ def described_tensors(layout: Mapping[str, Any]) -> list[TensorSpec]:
         )
         for tensor in layout["tensors"]
     ]
+
+
+def described_layout(layout: Mapping[str, Any]) -> Layout:
+    """Rebuilds the ``layout`` entry of a run's description. Raises as `described_tensors`."""
+    return build_layout(
+        described_tensors(layout),
+        strategy=Strategy(layout["strategy"]),
+        num_fragments=layout["num_fragments"],
+        overlap=0,
+    )
 
 
 def unshared_parameters(description: Mapping[str, Any]) -> tuple[str, ...]:
