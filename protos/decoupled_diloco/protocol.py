@@ -32,7 +32,7 @@ UNNEGOTIATED: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Spoken:
+class ProtocolRange:
     """The contiguous range of protocol versions that a peer supports.
 
     Attributes:
@@ -54,12 +54,12 @@ class Spoken:
         return f"protocol {self.oldest} to {self.newest}"
 
 
-def ours() -> Spoken:
+def ours() -> ProtocolRange:
     """Returns the versions that this process supports."""
-    return Spoken(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
+    return ProtocolRange(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
 
 
-def spoken_from(oldest: int, newest: int, *, fallback: int = 0) -> Spoken:
+def spoken_from(oldest: int, newest: int, *, fallback: int = 0) -> ProtocolRange:
     """Parses the version range that a peer sent.
 
     Args:
@@ -76,16 +76,16 @@ def spoken_from(oldest: int, newest: int, *, fallback: int = 0) -> Spoken:
             Reason.MALFORMED,
             f"a peer speaks protocol {oldest} to {newest}: the newest is below the oldest",
         )
-    return Spoken(oldest, newest or oldest)
+    return ProtocolRange(oldest, newest or oldest)
 
 
-def agreed(mine: Spoken, theirs: Spoken) -> int | None:
+def agreed(mine: ProtocolRange, theirs: ProtocolRange) -> int | None:
     """Returns the newest version that both support, or None."""
     newest = min(mine.newest, theirs.newest)
     return newest if newest >= max(mine.oldest, theirs.oldest) else None
 
 
-def agree(theirs: Spoken, *, us: str, them: str, mine: Spoken | None = None) -> int:
+def agree(theirs: ProtocolRange, *, us: str, them: str, mine: ProtocolRange | None = None) -> int:
     """Returns the version to use with a peer.
 
     Args:
@@ -121,4 +121,4 @@ def answered(version: int, *, us: str, them: str) -> int:
         DilocoError: PROTOCOL_MISMATCH if this process does not support it.
     """
     chosen = version or UNNEGOTIATED
-    return agree(Spoken(chosen, chosen), us=us, them=them)
+    return agree(ProtocolRange(chosen, chosen), us=us, them=them)

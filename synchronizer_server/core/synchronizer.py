@@ -36,7 +36,7 @@ class SynchronizerCore:
         now: time, seconds of the shell's monotonic clock.
 
     Attributes:
-        calm_until: no `Tick` is due before this time, seconds. A cheap lower bound on `wake_at`.
+        next_deadline: no `Tick` is due before this time, seconds. A cheap lower bound on `wake_at`.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class SynchronizerCore:
         self._data = DataDispatcher(self.state)
         self._recoveries = RecoveryTracker(self.state)
         self._wait_log = WaitLog(Waits(self.state, self._scheduler, self.snapshots))
-        self.calm_until = now
+        self.next_deadline = now
         self._is_plain = False
         self._is_overdue = False
 
@@ -106,13 +106,13 @@ class SynchronizerCore:
         else:
             self._take_rare(event, now)
             is_calm = False
-        if not is_calm or now >= self.calm_until:
+        if not is_calm or now >= self.next_deadline:
             self._advance(now)
         effects, state.effects = state.effects, []
         return effects
 
     def _advance(self, now: float) -> None:
-        is_due = now >= self.calm_until  # no deadline expires earlier
+        is_due = now >= self.next_deadline  # no deadline expires earlier
         if is_due:
             self._expire_silent(now)
         if self.state.data is not None:
@@ -132,7 +132,7 @@ class SynchronizerCore:
         is_well = not self._wait_log.has_logged_quorum_wait and self.state.quarantine.is_empty
         self._is_plain = self.state.seeded and is_idle and is_well
         wake_at = self.wake_at(now)
-        self.calm_until = math.inf if wake_at is None else wake_at
+        self.next_deadline = math.inf if wake_at is None else wake_at
 
     def wake_at(self, now: float) -> float | None:
         """The latest time for the next `Tick`; None if there is no deadline."""
@@ -309,7 +309,7 @@ class SynchronizerCore:
         median = self.state.roster.median_step_s()
         if median is not None and median != self.state.pace.step_s:
             self.state.pace.observe_step(median)
-            self.calm_until = min(self.calm_until, self._wait_log.first_news_at(now))
+            self.next_deadline = min(self.next_deadline, self._wait_log.first_news_at(now))
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

@@ -156,14 +156,14 @@ class Engine:
         except Exception as error:
             self._fail(error)
             raise
-        if self.core.calm_until < self._timer_at:
+        if self.core.next_deadline < self._timer_at:
             self._timer.set()
         return effects
 
     async def run_timer(self) -> None:
         """Ticks the core at each of its deadlines. Runs until cancelled."""
         while True:
-            at = self._timer_at = self.core.calm_until
+            at = self._timer_at = self.core.next_deadline
             self._timer.clear()
             delay = None if at == math.inf else max(at - self.deps.clock(), 0.0)
             try:
@@ -171,7 +171,7 @@ class Engine:
                 async with asyncio.timeout(delay):
                     await self._timer.wait()
             except TimeoutError:
-                if self.core.calm_until <= at:  # else the deadline has moved
+                if self.core.next_deadline <= at:  # else the deadline has moved
                     self.handle(ev.Tick())
 
     def spawn(self, work: Coroutine[object, object, object]) -> asyncio.Task[object]:
@@ -438,7 +438,9 @@ class Engine:
                 "wait", subject=effect.subject, reason=effect.reason, detail=effect.detail
             )
             return
-        logger.info("%s is %s: %s", effect.learner_id, effect.state, effect.reason)
+        cause = "" if effect.reason == effect.state else f": {effect.reason}"
+        verb = "has" if effect.state in {"joined", "left"} else "is"
+        logger.info("%s %s %s%s", effect.learner_id, verb, effect.state, cause)
         self.deps.journal.write(
             "learner",
             learner_id=effect.learner_id,

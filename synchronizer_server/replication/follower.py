@@ -16,7 +16,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState, ShardedState
-from decoupled_diloco.protocol import UNNEGOTIATED, Spoken, agree, answered, ours, spoken_from
+from decoupled_diloco.protocol import (
+    UNNEGOTIATED,
+    ProtocolRange,
+    agree,
+    answered,
+    ours,
+    spoken_from,
+)
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     KEEPALIVE_INTERVAL_S,
@@ -66,23 +73,23 @@ class Follower:
     """Keeps a store equal to the leader's.
 
     Args:
-        store: what is written; nobody else uses it meanwhile.
+        store: the standby's store, which the follower uses exclusively.
         runner: runs the store.
         settings: settings of the run; the leader's must be the same.
         standby_id: id of this store.
-        heard: takes the leader's claim; returns whether it is signed with our key and of this run.
+        heard: records the leader's claim; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
         security: how connections are protected.
-        on_change: called after every change of what is exposed here.
+        on_change: called after any of the attributes has changed.
         opener: opens the gRPC channel to the leader.
         shards: hold the fragments; None if the store does.
 
     Attributes:
-        streaming: True while a leader's stream is open and has said which run it leads.
-        in_sync: what the leader last said; it stays when the leader is lost (then it decides
-            whether this store may take over), and is False again once a stream is open.
+        streaming: True while a leader's stream is open and the run has been identified.
+        in_sync: the leader's last notice. It outlasts the stream, because it decides whether this
+            store may take over. A new stream resets it to False.
         claim: claim of the leader that was last followed.
-        description: description of the run, as kept.
+        description: the stored description of the run.
         record: the newest record that is persisted here.
     """
 
@@ -124,7 +131,7 @@ class Follower:
 
     @property
     def highest_term(self) -> int:
-        """The highest term that ever began in this store, as far as it is read; 0 if none."""
+        """The highest term that has begun in this store; 0 if none, or before it is loaded."""
         return self._highest_term
 
     @property
@@ -133,7 +140,7 @@ class Follower:
         return None if self.record is None else (self.record.term, self.record.global_step)
 
     async def load(self) -> None:
-        """Reads what the store holds; `follow` does so by itself.
+        """Loads the store. `follow` also does so.
 
         Raises:
             DilocoError: as `RoundStore.load`.
@@ -142,7 +149,7 @@ class Follower:
         self._on_change()
 
     def _load(self) -> WarmStates:
-        """In the runner: a record that was still being written when a stream ended is there now."""
+        """Runs in the store's runner, and so after any write that an ended stream began."""
         if self._states is None:
             states = WarmStates(self._store.state_at)
             self.record, loaded = self._store.load() or (None, {})
@@ -164,16 +171,16 @@ class Follower:
         return self.record, states.take_all(self.record.versions)
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
-        """Follows the leader at an address; returns never.
+        """Follows the leader at an address until an error ends the stream.
 
         Args:
             address: ``host:port``.
-            highest: highest claim of leadership that was heard and believed.
+            highest: the highest valid leadership claim seen so far.
 
         Raises:
-            DilocoError: what ended it: UNAVAILABLE, NOT_LEADING and the like where trying again
-                helps; BAD_CLAIM, STALE_TERM; RUN_MISMATCH, PROTOCOL_MISMATCH, CONFIG_CONFLICT;
-                what a message or the store was refused for.
+            DilocoError: a retryable reason such as UNAVAILABLE or NOT_LEADING; BAD_CLAIM,
+                STALE_TERM, RUN_MISMATCH, PROTOCOL_MISMATCH or CONFIG_CONFLICT; or the error of an
+                invalid message or of the store.
         """
         await self.load()
         channel = self._opener(
@@ -186,7 +193,7 @@ class Follower:
             stub = rpc.ReplicationServiceStub(with_raw_chunks(channel))
             await self._stream(stub.Replicate(), highest)
         except grpc.aio.AioRpcError as error:
-            # Without it: a channel connects, closed or not, while an error leads to its call.
+            # Even a closed channel keeps connecting while an error refers to its call.
             failed = error_from_rpc(error)
         finally:
             if self._stager is not None:
@@ -267,15 +274,15 @@ class Follower:
         return cast("pb.ReplicateResponse", response)
 
     async def _write(self, call: Call, request: pb.ReplicateRequest) -> None:
-        """Writes; a call that has ended meanwhile says why at the next read."""
+        """Writes a message. If the call has ended, the next read raises its error."""
         async with self._writing:
             with contextlib.suppress(asyncio.InvalidStateError):
                 await call.write(request)
 
-    def _challenged(self, first: pb.ReplicateResponse) -> tuple[Handshake, Spoken]:
-        """Takes the leader's claim, and what it speaks.
+    def _challenged(self, first: pb.ReplicateResponse) -> tuple[Handshake, ProtocolRange]:
+        """Reads the leader's claim and protocol versions.
 
-        Only for a claim that is signed anything is signed in turn.
+        The standby signs a challenge only after it has verified the claim's signature.
         """
         if first.WhichOneof("kind") != "challenge":
             raise malformed("the replication stream does not begin with a challenge")
@@ -308,7 +315,7 @@ class Follower:
         return handshake, leader
 
     def _hello(self, handshake: Handshake, highest: Claim | None) -> pb.ReplicateHello:
-        """Said to the leader of an earlier term, too: it must hear of the later one."""
+        """Returns the hello. A stale leader also gets one, so that it learns of the later term."""
         assert self._states is not None, "the store is loaded"
         spoken, versions = ours(), self.record.versions if self.record else ()
         return pb.ReplicateHello(
@@ -326,7 +333,11 @@ class Follower:
         )
 
     async def _begin(
-        self, run: pb.ReplicateRun, handshake: Handshake, highest: Claim | None, leader: Spoken
+        self,
+        run: pb.ReplicateRun,
+        handshake: Handshake,
+        highest: Claim | None,
+        leader: ProtocolRange,
     ) -> None:
         claim = handshake.claim
         if not handshake.proves_leader(run.proof, self._key):
@@ -354,7 +365,7 @@ class Follower:
         await self._describe(run)
 
     async def _describe(self, run: pb.ReplicateRun) -> None:
-        """Takes the description of the run, once it is known."""
+        """Stores the description of the run, once it is known."""
         assert self.claim is not None, "following"
         if claim_from(run.claim) != self.claim:
             raise DilocoError(Reason.BAD_CLAIM, "the claim of leadership changed in the stream")
@@ -382,7 +393,7 @@ class Follower:
         return layout
 
     async def _take(self, response: pb.ReplicateResponse) -> Transfer | BufferSet | None:
-        """Takes a message; returns the record or the buffers that it completes."""
+        """Handles a message; returns the record or the buffers that it completes."""
         stager = self._stager
         match response.WhichOneof("kind"):
             case "state":
@@ -447,7 +458,7 @@ class Follower:
         )
 
     def _install(self, transfer: Transfer) -> None:
-        """In the runner, with what is exposed: a stream that is cut off here changes nothing."""
+        """Updates store and attributes in one job, so that a cancelled stream cannot part them."""
         self._store.install(transfer.record, transfer.fragments, transfer.entries)
         if self._states is not None:
             self._states.unusable -= transfer.fragments.keys() - transfer.entries.keys()

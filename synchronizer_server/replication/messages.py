@@ -18,7 +18,7 @@ from decoupled_diloco.codecs.chunks import payload_digest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import AUTO
-from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours
+from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, ProtocolRange, ours
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.wire import malformed
@@ -159,7 +159,7 @@ def encode_entry(fragment: int, entry: LogEntry) -> EncodedTensor:
 # -- the standby's side ---------------------------------------------------------------------------
 
 
-def check_settings(text: str, settings: RunSettings, leader: Spoken) -> None:
+def check_settings(text: str, settings: RunSettings, leader: ProtocolRange) -> None:
     """Compares the leader's settings with ours.
 
     Args:

@@ -46,9 +46,9 @@ class Outbox:
     place: the newest record with every fragment that differs from what the standby was sent.
 
     Args:
-        standby_id: whose it is.
+        standby_id: the standby's id.
         held: version that the standby holds of each fragment.
-        behind: True where it begins with the newest cut.
+        behind: whether it begins with the newest cut.
         applies_log: whether the standby takes log entries instead of states.
     """
 
@@ -72,21 +72,21 @@ class Outbox:
         """True once nothing more is sent.
 
         Raises:
-            Exception: why it was closed, where that is an error.
+            Exception: the error passed to `close`.
         """
         if self._error is not None:
             raise self._error
         return self._closed
 
     def close(self, error: Exception | None = None) -> None:
-        """Ends the stream; what waits is dropped."""
+        """Ends the stream and drops the queued records."""
         if not self._closed:
             self._closed, self._error = True, error
             self._waiting.clear()
             self.wake()
 
     def wake(self) -> None:
-        """Lets the sender look again."""
+        """Wakes the sender."""
         self._changed.set()
 
     async def changed(self) -> None:
@@ -131,10 +131,10 @@ class Outbox:
         return shipment
 
     def acked(self, ack: pb.ReplicateAck) -> None:
-        """Takes an acknowledgement; they come in the order of the records.
+        """Records an acknowledgement. These arrive in the order of the records.
 
         Raises:
-            DilocoError: MALFORMED where another one is due.
+            DilocoError: MALFORMED if it is out of order.
         """
         if not self._unacked or self._unacked[0] != (ack.term, ack.global_step):
             due = self._unacked[0] if self._unacked else "none"
@@ -145,11 +145,11 @@ class Outbox:
         self.wake()
 
     def tell(self, *, in_sync: bool) -> None:
-        """Queues word of where the standby stands; the newest counts."""
+        """Queues a notice of whether the standby is in sync, replacing any unsent one."""
         self._in_sync = in_sync
         self.wake()
 
     def take_state(self) -> bool | None:
-        """Where the standby stands, once per change."""
+        """Returns the queued in-sync notice and clears it."""
         state, self._in_sync = self._in_sync, None
         return state

@@ -52,7 +52,7 @@ class Shipper:
         newest: returns the newest record with the states of all fragments.
         damaged: the fragments whose files could not be read in this term, shared by all streams.
             They are sent from memory.
-        protocol: version of the protocol that is spoken with the standby.
+        protocol: the protocol version of the standby's stream.
         applies_log: whether it takes log entries. A standby of release 0.1.0 needs whole states
             instead, and records with SHA-256 digests.
     """

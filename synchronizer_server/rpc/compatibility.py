@@ -13,7 +13,7 @@ from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
     UNNEGOTIATED,
-    Spoken,
+    ProtocolRange,
     agree,
     ours,
     spoken_from,
@@ -107,7 +107,7 @@ def settings_as_text(settings: RunSettings, protocol: int) -> dict[str, object]:
 
 
 def comparable_settings(
-    settings: RunSettings, received: dict[str, object], leader: Spoken
+    settings: RunSettings, received: dict[str, object], leader: ProtocolRange
 ) -> tuple[dict[str, object], dict[str, object]]:
     """Returns the standby's and the leader's settings in a form in which they must be equal.
 

@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
     UNNEGOTIATED,
-    Spoken,
+    ProtocolRange,
     agree,
     agreed,
     answered,
@@ -19,13 +19,15 @@ from decoupled_diloco.protocol import (
     spoken_from,
 )
 
-ranges = st.tuples(st.integers(1, 12), st.integers(0, 4)).map(lambda x: Spoken(x[0], x[0] + x[1]))
+ranges = st.tuples(st.integers(1, 12), st.integers(0, 4)).map(
+    lambda x: ProtocolRange(x[0], x[0] + x[1])
+)
 releases = st.integers(1, 12)
 
 
-def release(version: int) -> Spoken:
+def release(version: int) -> ProtocolRange:
     """Returns the range that a release supports: its version and the one before."""
-    return Spoken(max(version - 1, 1), version)
+    return ProtocolRange(max(version - 1, 1), version)
 
 
 def test_the_newest_version_and_the_one_before_are_spoken() -> None:
@@ -34,7 +36,9 @@ def test_the_newest_version_and_the_one_before_are_spoken() -> None:
 
 
 @given(ranges, ranges)
-def test_negotiation_picks_the_newest_common_version(one: Spoken, other: Spoken) -> None:
+def test_negotiation_picks_the_newest_common_version(
+    one: ProtocolRange, other: ProtocolRange
+) -> None:
     both = {*range(one.oldest, one.newest + 1)} & {*range(other.oldest, other.newest + 1)}
     assert agreed(one, other) == agreed(other, one) == max(both, default=None)
 
@@ -47,7 +51,7 @@ def test_neighbouring_releases_speak_with_each_other_and_no_others(one: int, oth
 
 
 @given(ranges)
-def test_version_range_survives_the_wire(spoken: Spoken) -> None:
+def test_version_range_survives_the_wire(spoken: ProtocolRange) -> None:
     assert spoken_from(spoken.oldest, spoken.newest_on_wire) == spoken
 
 
@@ -55,11 +59,15 @@ def test_version_range_survives_the_wire(spoken: Spoken) -> None:
 def test_version_1_peer_accepts_a_range_that_includes_it(version: int) -> None:
     """It looks at `protocol_version` alone, and takes no other number than its own."""
     accepts = release(version).oldest == UNNEGOTIATED
-    assert accepts == (agreed(release(version), Spoken(UNNEGOTIATED, UNNEGOTIATED)) is not None)
+    assert accepts == (
+        agreed(release(version), ProtocolRange(UNNEGOTIATED, UNNEGOTIATED)) is not None
+    )
 
 
 @given(ranges, ranges)
-def test_mismatch_names_both_ranges_and_the_side_to_upgrade(mine: Spoken, theirs: Spoken) -> None:
+def test_mismatch_names_both_ranges_and_the_side_to_upgrade(
+    mine: ProtocolRange, theirs: ProtocolRange
+) -> None:
     if agreed(mine, theirs) is not None:
         assert agree(theirs, us="the server", them="the caller", mine=mine) == agreed(mine, theirs)
         return
@@ -74,7 +82,7 @@ def test_mismatch_names_both_ranges_and_the_side_to_upgrade(mine: Spoken, theirs
 @given(st.integers(1, 12), st.integers(1, 12))
 def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
     if newest >= oldest:
-        assert spoken_from(oldest, newest) == Spoken(oldest, newest)
+        assert spoken_from(oldest, newest) == ProtocolRange(oldest, newest)
         return
     with pytest.raises(DilocoError) as caught:
         spoken_from(oldest, newest)
@@ -83,7 +91,7 @@ def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
 
 def test_missing_version_means_zero_or_the_fallback() -> None:
     assert agreed(ours(), spoken_from(0, 0)) is None, "who must say one"
-    assert spoken_from(0, 0, fallback=UNNEGOTIATED) == Spoken(1, 1)
+    assert spoken_from(0, 0, fallback=UNNEGOTIATED) == ProtocolRange(1, 1)
 
 
 def test_an_answer_that_was_not_offered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -92,7 +92,7 @@ class Hub:
             for effect in effects:
                 if type(effect) in carry_out:
                     carry_out[type(effect)](effect)
-            if core.calm_until < self._tick_at:
+            if core.next_deadline < self._tick_at:
                 self._set_timer()
 
         return feed
@@ -111,14 +111,14 @@ class Hub:
         return incarnation
 
     def _set_timer(self) -> None:
-        self._tick_at = self.core.calm_until
+        self._tick_at = self.core.next_deadline
         if self._tick_at < math.inf:
             self.kernel.schedule(self._tick_at, self._tick, self._tick_at, TIMER)
 
     def _tick(self, at: float) -> None:
         if at != self._tick_at:
             return  # an earlier timer replaced this one
-        if at < self.core.calm_until:
+        if at < self.core.next_deadline:
             self._set_timer()
         else:
             self._tick_at = math.inf

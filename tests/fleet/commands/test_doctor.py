@@ -16,7 +16,7 @@ from torch import nn
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import Share
-from decoupled_diloco.protocol import Spoken
+from decoupled_diloco.protocol import ProtocolRange
 from decoupled_diloco.security.identity import Role
 from decoupled_diloco.v1.admin_pb2 import GetStatusResponse, OwnerStatus
 from diloco_fleet.chaos.network.proxy import Proxies, Way
@@ -271,7 +271,7 @@ async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
 
 
 async def test_incompatible_protocols_fail_and_name_the_side_to_upgrade(monkeypatch):
-    monkeypatch.setattr(client, "ours", lambda: Spoken(8, 9))
+    monkeypatch.setattr(client, "ours", lambda: ProtocolRange(8, 9))
     async with serving() as fleet:
         found = await doctor(fleet.address, code=65)
     assert "upgrade the synchronizer first" in found["versions"]["remedy"]

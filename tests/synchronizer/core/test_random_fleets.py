@@ -101,12 +101,12 @@ def test_skipping_the_full_scan_changes_no_effect(seed, monkeypatch):
 
         def watched(core, event, now):
             if is_reference:
-                core.calm_until = now
+                core.next_deadline = now
             effects = handle(core, event, now)
             if is_reference:
                 core._is_plain = False
             wake_at = core.wake_at(now)
-            assert wake_at is None or core.calm_until <= wake_at
+            assert wake_at is None or core.next_deadline <= wake_at
             seen.append((now, effects, wake_at))
             return effects
 

@@ -12,7 +12,13 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import PROTOCOL_VERSION, UNNEGOTIATED, Spoken, ours, spoken_from
+from decoupled_diloco.protocol import (
+    PROTOCOL_VERSION,
+    UNNEGOTIATED,
+    ProtocolRange,
+    ours,
+    spoken_from,
+)
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import DigestKind
 from synchronizer_server.core import records
@@ -90,7 +96,7 @@ async def test_an_incompatible_client_is_refused_with_both_ranges(
         for told, who in ((error, first), (asked, first.replace("learner", "caller"))):
             assert told.reason is Reason.PROTOCOL_MISMATCH
             assert f"the synchronizer {ours()}" in told.message
-            assert str(Spoken(oldest, newest)) in told.message
+            assert str(ProtocolRange(oldest, newest)) in told.message
             assert f"upgrade the {who} first" in told.message
         assert not list(fleet.engine.core.state.roster)
 
@@ -182,9 +188,9 @@ async def test_a_leader_too_far_apart_is_not_followed() -> None:
 # -- settings --------------------------------------------------------------------------------------
 
 
-NEWER = Spoken(PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
+NEWER = ProtocolRange(PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
 ALIKE = ours()
-OLDER = Spoken(ours().oldest, ours().oldest)
+OLDER = ProtocolRange(ours().oldest, ours().oldest)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +208,7 @@ OLDER = Spoken(ours().oldest, ours().oldest)
     ],
 )
 def test_settings_of_a_neighbouring_version(
-    leader: Spoken, changes: dict[str, str | None], is_taken: bool
+    leader: ProtocolRange, changes: dict[str, str | None], is_taken: bool
 ) -> None:
     settings = dataclasses.replace(SETTINGS, norm_bound_factor=60.0)
     run = run_message(claim_of(1), DESCRIPTION, settings, proof=b"").run

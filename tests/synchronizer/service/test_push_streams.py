@@ -173,7 +173,7 @@ async def test_pushes_wait_for_staging_room_in_order_and_beyond_their_time_limit
             waiting.append(asyncio.ensure_future(learner.push(pulls[name])))
             await until(lambda name=name: round_.pending[name].held_for)
             round_.pending[name].limit_s = round_.pending[name].late_at = 0.0
-        fleet.engine.core.calm_until = 0.0
+        fleet.engine.core.next_deadline = 0.0
         fleet.engine.handle(ev.Tick())
         assert fleet.engine.pending_pushes.staged_bytes == len(payload)
         header = a.header_for(pulls["a"], payload, offset_bytes=8)
