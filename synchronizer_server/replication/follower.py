@@ -53,7 +53,7 @@ from synchronizer_server.replication.messages import (
     description_from,
 )
 from synchronizer_server.replication.outbox import MAX_RECORDS
-from synchronizer_server.replication.progress import Progress
+from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
@@ -122,7 +122,7 @@ class Follower:
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
-        self._progress, self._writing = Progress(), asyncio.Lock()
+        self._progress, self._writing = ProgressReporter(), asyncio.Lock()
         self.streaming = False
         self.in_sync = False
         self.claim: Claim | None = None
@@ -215,7 +215,7 @@ class Follower:
             raise malformed("the leader did not answer the hello with the run")
         await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
-        self._progress = Progress()
+        self._progress = ProgressReporter()
 
         async def report(num_bytes: int) -> None:
             await self._write(call, pb.ReplicateRequest(received_bytes=num_bytes))

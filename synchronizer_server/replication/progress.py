@@ -14,7 +14,7 @@ _SLOWEST_DISK_BYTES_PER_S: Final = 10e6
 """Applying and persisting cannot be observed, so they count as progress for a bounded time."""
 
 
-class Progress:
+class ProgressReporter:
     """Counts the bytes that a standby has received and not acknowledged."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.replication.messages import GRADIENT, TENSOR_NAMES
 from synchronizer_server.replication.outbox import Outbox
-from synchronizer_server.replication.progress import Progress
+from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.runner import InlineRunner
@@ -291,7 +291,7 @@ async def test_progress_reports_keep_a_busy_standby_in_sync(
     for members in ({"leader"}, {"leader", "standby"}):
         core.on_written(frozenset(members), True, lease_held=True, now=0.0)
     core.on_persisted(1, lease_held=True, now=0.0)
-    progress, now = Progress(), 0.0
+    progress, now = ProgressReporter(), 0.0
     for num_bytes in [100] * is_queued + [100_000_000]:
         progress.received(num_bytes)
         progress.completed()
