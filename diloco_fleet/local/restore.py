@@ -24,7 +24,7 @@ def resume_from(
 ) -> None:
     """Restores a snapshot. No process of the fleet may be running.
 
-    A learner whose checkpoint is missing starts as a new learner.
+    It names each learner whose checkpoint is not in the snapshot. A script may keep it elsewhere.
 
     Args:
         files: the run directory.
@@ -56,7 +56,10 @@ def resume_from(
     names = objects.sizes(folder) if isinstance(folder, Url) else [x.name for x in folder.iterdir()]
     for learner_id in sorted(result.manifest.participants):
         if (part := folder / part_name(learner_id)).name not in names:
-            show(f"{learner_id}: its checkpoint {part} is missing; it starts as a new learner")
+            show(
+                f"{learner_id}: its checkpoint is not at {part}; it resumes exactly only if its "
+                "script keeps snapshots in a folder of its own"
+            )
 
 
 def list_snapshots(location: Path | Url) -> list[str]:

@@ -78,7 +78,7 @@ class FleetSettings:
     corpus_format: str = choice(
         "auto",
         "packed copies all tokens into one file; indexed trains on token shards where they lie; "
-        "auto is indexed from 1 GiB of data or with data_weights",
+        "auto is indexed with data_weights, and in diloco run from 1 GiB of data",
     )
     data_cache_mb: int = setting(
         1024, "memory of each learner for the blocks of an indexed corpus, in MB"

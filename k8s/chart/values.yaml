@@ -79,7 +79,8 @@ synchronizer:
   # Defaults to `image`. Set it so that a new learner image does not restart the synchronizers.
   image: ""
   # Shards of each of the two synchronizers. With 1, a synchronizer holds the model itself. Shards
-  # take its image, resources, nodeSelector and tolerations.
+  # take its image, resources, nodeSelector and tolerations. With snapshots.location, they also take
+  # its volumes, serviceAccountAnnotations, envFrom, and env other than DILOCO_*.
   shards: 1
   # The default resources and claims suffice for 45M parameters per process.
   storage: 10Gi

@@ -85,3 +85,26 @@ def test_a_shipped_trainer_gets_only_the_variables_that_it_knows(tmp_path, flags
     variables = environment(learner) | {"PATH": f"{tmp_path}:{os.defpath}"}
     command = [*learner["command"], *learner["args"]]
     assert subprocess.check_output(command, env=variables, text=True).strip() == timeout
+
+
+@pytest.mark.parametrize("location", ["", "s3://bucket/run"])
+def test_shards_get_access_to_storage_only_for_snapshots(location):
+    synchronizer = {
+        "shards": 2,
+        "envFrom": [{"secretRef": {"name": "aws"}}],
+        "env": [{"name": "AWS_REGION", "value": "x"}, {"name": "DILOCO_TAPE", "value": "off"}],
+        "volumes": [{"name": "shared", "persistentVolumeClaim": {"claimName": "shared"}}],
+        "volumeMounts": [{"name": "shared", "mountPath": "/shared"}],
+    }
+    resources = render(**EGRESS, synchronizer=synchronizer, snapshots={"location": location})
+    shard = containers(resources, "shard")[0]
+    policy = find(resources, "NetworkPolicy", "egress")["spec"]["podSelector"]
+    access = [
+        shard.get("envFrom") == synchronizer["envFrom"],
+        "AWS_REGION" in environment(shard),
+        "/shared" in walk(shard, "mountPath"),
+        "shared" in walk(find(resources, "StatefulSet", "synchronizer-0-shard"), "claimName"),
+        "shard" in policy["matchExpressions"][0]["values"],
+    ]
+    assert access == [bool(location)] * len(access)
+    assert "DILOCO_TAPE" not in environment(shard)

@@ -42,11 +42,11 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "tape_max_mb", "threads", "tls_ca", "tls_cert", "tls_key", "token_file",
     ),
     "learner": (
-        "address", "checkpoint_every_s", "checkpoints", "command", "connections", "device",
-        "drained_exit_code", "http_insecure", "insecure", "join_timeout_s", "journal", "learner_id",
-        "learner_id_file", "log_format", "metrics_address", "pace", "recover", "resume_from",
-        "run_dir", "run_id", "slow", "snapshots", "step_timeout_s", "stop_timeout_s", "threads",
-        "tls_ca", "tls_cert", "tls_key", "tls_pool", "token_file", "tracker",
+        "address", "checkpoint_every_s", "checkpoints", "command", "connections", "data_cache_mb",
+        "device", "drained_exit_code", "http_insecure", "insecure", "join_timeout_s", "journal",
+        "learner_id", "learner_id_file", "log_format", "metrics_address", "pace", "recover",
+        "resume_from", "run_dir", "run_id", "slow", "snapshots", "step_timeout_s", "stop_timeout_s",
+        "threads", "tls_ca", "tls_cert", "tls_key", "tls_pool", "token_file", "tracker",
     ),
     "evaluator": (
         "address", "device", "every", "insecure", "log_format", "max_tokens", "once", "run_dir",
