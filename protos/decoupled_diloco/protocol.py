@@ -59,7 +59,7 @@ def ours() -> ProtocolRange:
     return ProtocolRange(max(PROTOCOL_VERSION - 1, 1), PROTOCOL_VERSION)
 
 
-def spoken_from(oldest: int, newest: int, *, fallback: int = 0) -> ProtocolRange:
+def protocol_range(oldest: int, newest: int, *, fallback: int = 0) -> ProtocolRange:
     """Parses the version range that a peer sent.
 
     Args:

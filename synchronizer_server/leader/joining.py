@@ -10,7 +10,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, TensorSpec, first_difference, layout_in
-from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, spoken_from
+from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, protocol_range
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
@@ -153,7 +153,7 @@ class JoinHandler:
 
     def _agree(self, request: pb.JoinRequest) -> int:
         """Returns the protocol version to use with a learner."""
-        theirs = spoken_from(request.protocol_version, request.newest_protocol_version)
+        theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
         return agree(theirs, us="the synchronizer", them="the learner")
 
     def _check_run(self, request: pb.JoinRequest) -> None:

@@ -177,7 +177,7 @@ class SnapshotCoordinator:
         for future in self._requests.values():
             if not future.done():
                 future.set_result(name)
-        logger.info("snapshot %s begins, for %s", name, ", ".join(effect.awaited) or "no learners")
+        logger.info("snapshot %s begins with %s", name, ", ".join(effect.awaited) or "no learners")
         self._deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
@@ -226,7 +226,7 @@ class SnapshotCoordinator:
             self._warn_of_missing(name, effect)
             out = "; ".join(f"{k}: {v}" for k, v in effect.left_out.items())
             logger.info(
-                "snapshot %s is complete, of %s%s",
+                "snapshot %s is complete with %s%s",
                 name,
                 ", ".join(effect.participants) or "the synchronizer alone",
                 f"; left out {out}" if out else "",

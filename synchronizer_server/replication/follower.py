@@ -22,7 +22,7 @@ from decoupled_diloco.protocol import (
     agree,
     answered,
     ours,
-    spoken_from,
+    protocol_range,
 )
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
@@ -300,7 +300,7 @@ class Follower:
                 "its claim of leadership is not signed with the key of this run; give all "
                 "synchronizers the same key file",
             )
-        leader = spoken_from(
+        leader = protocol_range(
             first.challenge.protocol_version,
             first.challenge.newest_protocol_version,
             fallback=UNNEGOTIATED,

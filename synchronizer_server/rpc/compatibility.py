@@ -16,7 +16,7 @@ from decoupled_diloco.protocol import (
     ProtocolRange,
     agree,
     ours,
-    spoken_from,
+    protocol_range,
 )
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import replication_pb2, synchronizer_pb2
@@ -41,7 +41,7 @@ class StandbySupport:
     @classmethod
     def of(cls, hello: replication_pb2.ReplicateHello) -> Self:
         """Decodes a hello. Raises MALFORMED or PROTOCOL_MISMATCH."""
-        theirs = spoken_from(
+        theirs = protocol_range(
             hello.protocol_version, hello.newest_protocol_version, fallback=UNNEGOTIATED
         )
         return cls(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import agree, spoken_from
+from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.storage.store_format import unshared_parameters
@@ -82,7 +82,7 @@ class AdminService(rpc.AdminServiceServicer):
         return pb.TakeSnapshotResponse(snapshot_id=str(name))
 
     async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
-        theirs = spoken_from(request.protocol_version, request.newest_protocol_version)
+        theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
         protocol = agree(theirs, us="the synchronizer", them="the caller")
         engine = self._engine
         committer, description = engine.deps.committer, None

@@ -16,7 +16,7 @@ from decoupled_diloco.protocol import (
     agreed,
     answered,
     ours,
-    spoken_from,
+    protocol_range,
 )
 
 ranges = st.tuples(st.integers(1, 12), st.integers(0, 4)).map(
@@ -52,7 +52,7 @@ def test_neighbouring_releases_speak_with_each_other_and_no_others(one: int, oth
 
 @given(ranges)
 def test_version_range_survives_the_wire(spoken: ProtocolRange) -> None:
-    assert spoken_from(spoken.oldest, spoken.newest_on_wire) == spoken
+    assert protocol_range(spoken.oldest, spoken.newest_on_wire) == spoken
 
 
 @given(releases)
@@ -82,16 +82,16 @@ def test_mismatch_names_both_ranges_and_the_side_to_upgrade(
 @given(st.integers(1, 12), st.integers(1, 12))
 def test_a_range_upside_down_is_malformed(oldest: int, newest: int) -> None:
     if newest >= oldest:
-        assert spoken_from(oldest, newest) == ProtocolRange(oldest, newest)
+        assert protocol_range(oldest, newest) == ProtocolRange(oldest, newest)
         return
     with pytest.raises(DilocoError) as caught:
-        spoken_from(oldest, newest)
+        protocol_range(oldest, newest)
     assert caught.value.reason is Reason.MALFORMED
 
 
 def test_missing_version_means_zero_or_the_fallback() -> None:
-    assert agreed(ours(), spoken_from(0, 0)) is None, "who must say one"
-    assert spoken_from(0, 0, fallback=UNNEGOTIATED) == ProtocolRange(1, 1)
+    assert agreed(ours(), protocol_range(0, 0)) is None, "who must say one"
+    assert protocol_range(0, 0, fallback=UNNEGOTIATED) == ProtocolRange(1, 1)
 
 
 def test_an_answer_that_was_not_offered_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

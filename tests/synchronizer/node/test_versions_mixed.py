@@ -17,7 +17,7 @@ from decoupled_diloco.protocol import (
     UNNEGOTIATED,
     ProtocolRange,
     ours,
-    spoken_from,
+    protocol_range,
 )
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import DigestKind
@@ -126,7 +126,7 @@ async def test_a_standby_follows_a_leader_that_sends_no_version() -> None:
     async with serve(leader) as address, standby.following(address):
         await standby.has(lineage)
     (said,) = leader.hellos
-    assert spoken_from(said.protocol_version, said.newest_protocol_version) == ours()
+    assert protocol_range(said.protocol_version, said.newest_protocol_version) == ours()
 
 
 @pytest.mark.asyncio
