@@ -57,16 +57,18 @@ from synchronizer_server.node.ports import Ports
 from synchronizer_server.node.shard import ShardProcess, run_idle
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.runner import ThreadRunner
+from synchronizer_server.runner import Runner, ThreadRunner
 from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Shards
-from synchronizer_server.shards.resharding import reshard
+from synchronizer_server.shards.resharding import Resharding
+from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.stats.loop_delay import LoopDelay
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.store.paths import SNAPSHOTS
 from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
@@ -90,6 +92,10 @@ class Server:
     def __init__(self, run: RunSettings, settings: ServerSettings) -> None:
         self._run = run
         self._settings = settings
+        self._snapshots = settings.snapshots or settings.store / SNAPSHOTS
+        # Without peers, no standby ever acknowledges a round.
+        is_alone = settings.durability == "standby" and not settings.peers
+        self._durability = "disk" if is_alone else settings.durability
         self._stopping = asyncio.Event()
         self._replication_runner = ThreadRunner("replication")
         self._snapshot_runner = ThreadRunner("snapshots")
@@ -128,7 +134,7 @@ class Server:
         store = DiskStore(
             settings.store,
             self._run.run_id,
-            durability=settings.durability,  # type: ignore[arg-type]
+            durability=self._durability,  # type: ignore[arg-type]
             snapshots=snapshots,
             num_retained=self._run.retained_updates,
             checkpoint_every=settings.checkpoint_every,
@@ -137,7 +143,7 @@ class Server:
             store=store,
             membership=membership,
             tensors_runner=ThreadRunner("tensors"),
-            store_runner=ThreadRunner("store"),
+            store_runner=(store_runner := ThreadRunner("store")),
             snapshot_runner=self._snapshot_runner,
             digest_runner=self._digest_runner,
             clock=time.monotonic,
@@ -145,7 +151,7 @@ class Server:
             security=security,
             on_event=None if settings.http_address is None else self._history.record,
             refusals=self._refusals,
-            shards=(shards := self._shards()),
+            shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             uploads=uploads,
@@ -179,12 +185,23 @@ class Server:
         remote, staging = RemoteSnapshots(location), self._settings.store / STAGING
         return staging, SnapshotUploads(remote, staging, self._upload_runner)
 
-    def _shards(self) -> Shards | None:
+    def _shards(self, store: DiskStore, runner: Runner) -> Shards | None:
         if not (addresses := self._settings.shards):
             return None
         process_id, store_id = secrets.token_hex(8), StoreIdentity(self._settings.store).store_id
+        deferred = DeferredSync(
+            needs_standby=self._durability == "standby",
+            sync_record=partial(runner.submit, store.sync),
+        )
         return Shards(
-            addresses, self._run, process_id, self._security, open_channel, store_id=store_id
+            addresses,
+            self._run,
+            process_id,
+            self._security,
+            open_channel,
+            store_id=store_id,
+            deferred=None if self._durability == "disk" else deferred,
+            snapshots=self._snapshots,
         )
 
     def _open_membership(self) -> tuple[Membership, LeaseStore | None]:
@@ -255,16 +272,20 @@ class Server:
                 await page.start()
             await ports.set_health(serving=True)
 
-        async def prepare() -> None:
-            path, runner = self._settings.store, resources.store_runner
-            await reshard(store, path, resources.shards, self._run, runner)
-
+        resharding = Resharding(
+            store=store,
+            path=self._settings.store,
+            snapshots=self._snapshots,
+            shards=resources.shards,
+            settings=self._run,
+            runner=resources.store_runner,
+        )
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
         beside = [asyncio.ensure_future(x) for x in (self._fail_health_on_stop(ports), delay.run())]
         try:
-            await node.run(self._stopping, serve, prepare)
+            await node.run(self._stopping, serve, resharding.run)
         finally:
             for task in beside:
                 task.cancel()

@@ -1,8 +1,12 @@
-"""Trains a billion parameters on four shards with limited memory, kills one, and exports."""
+"""Trains a billion parameters on four shards with limited memory, kills one, and exports.
+
+It also takes a snapshot, and restores that into three shards with empty stores.
+"""
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import sys
 import tempfile
@@ -16,20 +20,24 @@ from typing import Any, Final
 import click
 
 from benchmarks.cost.counters import peak_memory
-from benchmarks.sharded.fleet import LEADER, Fleet, on_loopback
+from benchmarks.sharded.fleet import LEADER, Fleet, Place, on_loopback
 from benchmarks.sharded.limits import check_room, memory_limit, prefer_for_oom_kill
 from benchmarks.sharded.llama import llama, num_parameters
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.text import markdown_table
+from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
+from synchronizer_server.store.stored_settings import newest_record
 
 SHARDS: Final = 4
+RESTORED_SHARDS: Final = 3
 SYNCS: Final = 3
 SHARD_BYTES: Final = 5 * 10**9
 LEADER_BYTES: Final = 5 * 10**8
 VICTIM: Final = "shard-2"
 LEARNER: Final = "learner"
 LIGHT: Final = "light-client"
-_DISK_BYTES_PER_PARAMETER: Final = 20.0
-"""The stores, the export, and the export's temporary file."""
+_DISK_BYTES_PER_PARAMETER: Final = 32.0
+"""The stores, the snapshot, the export, and the export's temporary file."""
 
 
 def run_flags(fragments: int) -> list[str]:
@@ -38,6 +46,7 @@ def run_flags(fragments: int) -> list[str]:
         *("--num-learners=2", "--quorum=2", "--codec-up=int4", "--codec-down=int4"),
         *(f"--num-fragments={fragments}", f"--total-global-steps={SYNCS * fragments}"),
         *("--sync-interval=1", "--retained-updates=1"),
+        f"--snapshot-every={SYNCS * fragments - 1}",  # the last round of a run begins none
     ]
 
 
@@ -49,6 +58,21 @@ def memory_needed(size: int, fragments: int) -> float:
     return 1.2e9 + size * (18.5 + 85 / fragments)
 
 
+def limited_places(stack: ExitStack, num_shards: int) -> list[Place]:
+    """Returns the places of a leader and its shards. Any number of shards has the same memory."""
+    shard_bytes = SHARD_BYTES * SHARDS // num_shards
+    limits = [memory_limit(stack, f"{LEADER}-of-{num_shards}", LEADER_BYTES)]
+    limits += [
+        memory_limit(stack, f"shard-{x}-of-{num_shards}", shard_bytes) for x in range(num_shards)
+    ]
+    print(
+        f"The leader is limited to {LEADER_BYTES / 1e9:g} GB and each of {num_shards} shards to "
+        f"{shard_bytes / 1e9:.2g} GB, by {' or '.join(sorted({x.mechanism for x in limits}))}."
+    )
+    pairs = zip(on_loopback(len(limits)), limits, strict=True)
+    return [place._replace(prefix=limit.prefix) for place, limit in pairs]
+
+
 class Proof:
     """Starts the fleet. Its other methods are the stages of the proof, in order.
 
@@ -57,16 +81,8 @@ class Proof:
     """
 
     def __init__(self, stack: ExitStack, millions: float, fragments: int) -> None:
-        self._fragments = fragments
-        limits = [memory_limit(stack, LEADER, LEADER_BYTES)]
-        limits += [memory_limit(stack, f"shard-{x}", SHARD_BYTES) for x in range(SHARDS)]
-        print(
-            f"The leader is limited to {LEADER_BYTES / 1e9:g} GB and each of {SHARDS} shards to "
-            f"{SHARD_BYTES / 1e9:g} GB, by {' or '.join(sorted({x.mechanism for x in limits}))}."
-        )
-        pairs = zip(on_loopback(len(limits)), limits, strict=True)
-        places = [place._replace(prefix=limit.prefix) for place, limit in pairs]
-        self._fleet = fleet = Fleet(stack, places, run_flags(fragments))
+        self._stack, self._fragments = stack, fragments
+        self._fleet = fleet = Fleet(stack, limited_places(stack, SHARDS), run_flags(fragments))
         self._learner, self._light = (
             fleet.start(name, [module, fleet.answers_of(name), fleet.address, str(millions), *more])
             for name, module, *more in (
@@ -101,6 +117,7 @@ class Proof:
             self._wait_for_round(last)
             marks.append(self._mark())
         fleet.wait(lambda: bool(self._learner.answers() and self._light.answers()))
+        self._wait_for_snapshot()
         fleet.settle()
         self.peaks |= {name: peak_memory(x.pid) for name, x in fleet.processes.items()}
         rounds = fleet.rounds()
@@ -120,16 +137,49 @@ class Proof:
         fleet, began = self._fleet, time.monotonic()
         for name in (LIGHT, LEADER, *fleet.shards):
             fleet.kill(name)
+        (fleet.store / SNAPSHOTS).rename(fleet.folder / SNAPSHOTS)
         stored = sum(x.stat().st_size for x in fleet.store.rglob("*") if x.is_file())
         out = fleet.folder / "export"
         flags = f"--out={out}", "--dtype=float32"
-        export = fleet.start("export", ["diloco_fleet.cli", "export", str(fleet.store), *flags])
-        if export.wait():
-            raise click.ClickException(f"diloco export failed\n{export.last_words()}")
-        self.peaks["diloco export"] = fleet.processes.pop("export").peak_bytes
+        self._run("diloco export", ["diloco_fleet.cli", "export", str(fleet.store), *flags])
         seconds = time.monotonic() - began
         print(f"The stores hold {stored / 1e9:.1f} GB. Exporting them took {seconds:.1f} s.\n")
         return int(fleet.ask([self._learner], str(out))[0]["num_equal"])
+
+    def restore(self) -> list[str]:
+        """Restores the snapshot into empty stores; returns the digests that the shards serve."""
+        fleet = self._fleet
+        fleet.kill(LEARNER)
+        shutil.rmtree(fleet.store)
+        places, began = limited_places(self._stack, RESTORED_SHARDS), time.monotonic()
+        snapshots, num_earlier = (
+            f"--snapshots={fleet.folder / SNAPSHOTS}",
+            len(fleet.events("shards")),
+        )
+        flags = f"--store={fleet.store}", f"--run-id={RunSettings().run_id}", snapshots
+        self._run(f"{LEADER}, restore command", ["synchronizer_server.cli", "restore", *flags])
+        fleet.start_servers(places, [*run_flags(self._fragments), snapshots])
+        # Shards serve only once their ranges add up to the digests of the newest record.
+        fleet.wait(lambda: any(not x["reason"] for x in fleet.events("shards")[num_earlier:]))
+        print(f"Restoring the snapshot into them took {time.monotonic() - began:.1f} s.\n")
+        self.peaks |= {f"restored {k}": peak_memory(x.pid) for k, x in fleet.processes.items()}
+        record = newest_record(StorePaths(fleet.store, 0))
+        return [x.digest.hex() for x in record.versions] if record else []
+
+    def _run(self, name: str, arguments: list[str]) -> None:
+        """Runs a command to its end, and notes its peak memory."""
+        process = self._fleet.start(name, arguments)
+        if process.wait():
+            raise click.ClickException(f"{name} failed\n{process.last_words()}")
+        self.peaks[name] = self._fleet.processes.pop(name).peak_bytes
+
+    def _wait_for_snapshot(self) -> None:
+        kinds = "snapshot_begun", "snapshot", "snapshot_failed"
+        self._fleet.wait(lambda: len(self._fleet.events(*kinds)) > 1)
+        begun, ended = self._fleet.events(*kinds)
+        if ended["reason"]:
+            raise click.ClickException(f"the snapshot failed: {ended['reason']}")
+        print(f"Snapshot {ended['snapshot']} took {ended['time'] - begun['time']:.1f} s.")
 
     def _wait_for_round(self, global_step: int) -> None:
         self._fleet.wait(lambda: len(self._fleet.rounds()) >= global_step)
@@ -156,9 +206,12 @@ def judge(
     rounds: list[dict[str, Any]],
     trained: Mapping[str, Any],
     num_equal: int,
+    restored: list[str],
 ) -> dict[str, bool]:
     """Returns each claim about ``size`` parameters and ``total`` rounds, and whether it holds."""
-    leader, shard = peaks[LEADER], max(v for k, v in peaks.items() if k.startswith("shard"))
+    leader = max(v for k, v in peaks.items() if LEADER in k)
+    at_snapshot = {x["fragment"]: x["digest"] for x in rounds[:-1]}
+    shard = max(v for k, v in peaks.items() if k.startswith("shard"))
     steps = [x["global_step"] for x in rounds]
     participation = sum(len(x["contributors"]) for x in rounds) / (2 * len(rounds))
     return {
@@ -171,6 +224,10 @@ def judge(
         "more": trained["cosine"] > 0.5,
         f"{num_equal:,} of {size:,} exported parameters have the bits of the learner's published "
         "copy": num_equal == size,
+        f"{RESTORED_SHARDS} new shards serve the bits of round {total - 1}": dict(
+            enumerate(restored)
+        )
+        == at_snapshot,
     }
 
 
@@ -207,6 +264,7 @@ def main(millions: float, fragments: int) -> None:
         proof.join()
         rounds, trained = proof.train()
         num_equal = proof.export()
+        restored = proof.restore()
     rows = [[name, f"{peak / 1e9:.2f}"] for name, peak in sorted(proof.peaks.items())]
     print(markdown_table(["process", "peak resident memory, GB"], rows))
     claims = judge(
@@ -216,6 +274,7 @@ def main(millions: float, fragments: int) -> None:
         rounds=rounds,
         trained=trained,
         num_equal=num_equal,
+        restored=restored,
     )
     for claim, holds in claims.items():
         print("holds: " if holds else "MISSED:", claim)

@@ -53,6 +53,10 @@ class Fleet:
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sharded-")))
         self.store, self._journal = self.folder / "store", self.folder / "journal"
         self.processes: dict[str, Process] = {}
+        self.start_servers(places, flags)
+
+    def start_servers(self, places: Sequence[Place], flags: Sequence[str]) -> None:
+        """Starts the leader and its shards on `store`. Earlier ones must have been killed."""
         leader, *shards = places
         self.address = leader.address
         self._places = {f"shard-{number}": place for number, place in enumerate(shards)}
@@ -100,8 +104,12 @@ class Fleet:
 
     def rounds(self) -> list[dict[str, Any]]:
         """Returns the journal's entries of the published rounds."""
+        return self.events("round")
+
+    def events(self, *kinds: str) -> list[dict[str, Any]]:
+        """Returns the journal's entries of some kinds."""
         *lines, _unfinished = self._journal.read_text().split("\n")
-        return [x for x in map(json.loads, lines) if x["kind"] == "round"]
+        return [x for x in map(json.loads, lines) if x["kind"] in kinds]
 
     def _serve(self, name: str, place: Place, arguments: Sequence[str]) -> None:
         flags = "--insecure", f"--address={place.address}"

@@ -80,19 +80,29 @@ def test_machine_without_room_is_refused(tmp_path, needs, what):
     [
         {"peaks": {"leader": 5e8, "shard-0": 1}},
         {"peaks": {"leader": 1, "shard-0": 1, "shard-2, until it was killed": 5e9}},
-        {"rounds": [{"global_step": 1, "contributors": "ab"}] * 2},
-        {"rounds": [{"global_step": x, "contributors": "ab"[:x]} for x in (1, 2)]},
+        {"rounds": [{"global_step": 1, "fragment": 0, "digest": "d", "contributors": "ab"}] * 2},
+        {
+            "rounds": [
+                {"global_step": x, "fragment": 0, "digest": "d", "contributors": "ab"[:x]}
+                for x in (1, 2)
+            ]
+        },
         {"trained": {"global_step": 1, "cosine": 1.0}},
         {"trained": {"global_step": 2, "cosine": float("nan")}},
+        {"restored": ["e"]},
+        {"peaks": {"leader": 1, "restored leader": 10**9, "shard-0": 1}},
         {"num_equal": 9},
     ],
 )
 def test_each_fault_breaks_one_claim_of_the_proof(change):
     sound = {
         "peaks": {"leader": 1, "shard-0": 1},
-        "rounds": [{"global_step": x, "contributors": "ab"} for x in (1, 2)],
+        "rounds": [
+            {"global_step": x, "fragment": 0, "digest": "d", "contributors": "ab"} for x in (1, 2)
+        ],
         "trained": {"global_step": 2, "cosine": 1.0},
         "num_equal": 10,
+        "restored": ["d"],
     }
     assert all(judge(10, 2, **sound).values())
     assert list(judge(10, 2, **(sound | change)).values()).count(False) == 1
@@ -123,4 +133,4 @@ def test_proof_holds_with_a_small_model():
     command = [sys.executable, "-m", "benchmarks.proofs.billion", "--millions=10", "--fragments=8"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert result.stdout.count("holds:") == 7
+    assert result.stdout.count("holds:") == 8

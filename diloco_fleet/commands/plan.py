@@ -188,6 +188,10 @@ def _shards_text(sizing: Sizing) -> str:
         f"Processes needed for memory: {needed['memory']}, for CPU: {needed['cpu']}, for the link: "
         f"{needed['link']}."
     )
+    if shared := round(sizing.shared_snapshot_bytes):
+        text += (
+            f"\nSnapshots take {size(shared)} more, in a folder or bucket that all shards reach."
+        )
     remedies = [_REMEDIES[name] for name, least in needed.items() if least > count]
     if not remedies:
         return text

@@ -50,7 +50,13 @@ class SimulatedShard(Machine):
         tensors, store, reads, background = (SimulatedRunner(loop, environment) for _ in range(4))
         self._shard = shard = _ObservedShard(
             self,
-            Workers(tensors=tensors, store=store, reads=reads, background=background.submit),
+            Workers(
+                tensors=tensors,
+                store=store,
+                reads=reads,
+                snapshots=reads,
+                background=background.submit,
+            ),
         )
         server: Any = Server(loop)
         refusals = Refusals(loop.time)

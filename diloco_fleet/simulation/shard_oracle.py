@@ -51,6 +51,13 @@ class MemoryVolume:
         """See `Volume`."""
         self.contents[name] = b"".join(parts)
 
+    def write_unsynced(self, name: str, parts: Sequence[Payload]) -> None:
+        """Like `write`, because power cuts are not simulated."""
+        self.write(name, parts)
+
+    def sync(self) -> None:
+        """See `Volume`."""
+
     def remove(self, name: str) -> None:
         """See `Volume`."""
         self.contents.pop(name, None)
@@ -105,7 +112,7 @@ class ShardOracle:
 
     def on_loaded(self, volume: MemoryVolume, order: pb.LoadVersions) -> None:
         """Notes that a shard confirms a command to make versions current."""
-        if order.is_committed:
+        if order.is_committed or order.is_recorded:
             volume.committed.update(held_from(order.versions, self._layout.num_fragments).items())
 
     def on_published(self, store_id: str, versions: Sequence[Version]) -> None:

@@ -16,6 +16,7 @@ from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS, Layout, ranges_of
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity import costs, machine
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
@@ -54,7 +55,7 @@ def check_capacity(
     """
     if shards:
         check_norms_fit(layout, run)
-    # The synchronizer of shards keeps nothing large but snapshots.
+    # With shards, the only large files that this process sees are those of snapshots.
     snapshots = settings.snapshots
     folder = snapshots if shards and isinstance(snapshots, Path) else settings.store
     own = _known(machine.memory_limit(), machine.free_disk(folder))
@@ -80,14 +81,10 @@ def check_capacity(
             logger.error("the run cannot begin: %s", text)
             raise UsageError(Reason.CONFIG_CONFLICT, text)
         logger.warning("%s", text)
-    if shards and not own.holds(snapshot := model.snapshot_of_shards()):
-        logger.warning(
-            "a snapshot needs %s of memory in the synchronizer and %s in %s, which is more than "
-            "there is; give it more before you take one",
-            _size(snapshot.memory),
-            _size(snapshot.disk),
-            folder,
-        )
+    snapshot_bytes = costs.state_bytes(run) * layout.num_parameters
+    if shards and not isinstance(snapshots, Url) and own.disk < snapshot_bytes:
+        text = "a snapshot needs %s, but only %s are free in %s; make room before you take one"
+        logger.warning(text, _size(snapshot_bytes), _size(own.disk), folder)
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,14 +130,6 @@ class _Model:
             if all(smallest.holds(x.usual) for x in self.needs(count)):
                 return f"give it more, or use {count} shards that each have as much as it has now"
         return "give it more, because no number of shards of that size would do"
-
-    def snapshot_of_shards(self) -> Space:
-        """Returns what a synchronizer needs to gather one snapshot, a fragment at a time."""
-        largest = max(x.num_elements for x in self.layout.fragments)
-        return Space(
-            costs.PROCESS_BYTES + costs.state_bytes(self.run) * largest,
-            costs.state_bytes(self.run) * self.layout.num_parameters,
-        )
 
 
 def _space_of(shard: ShardView) -> Space:

@@ -10,14 +10,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import ShardedState
 from decoupled_diloco.rpc.wire import version_to
-from decoupled_diloco.storage.fragment_log import FragmentLog
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import PushResponse
@@ -36,8 +38,10 @@ from synchronizer_server.leader.shard_pushes import ShardPushes
 from synchronizer_server.leader.shard_updates import whole_update
 from synchronizer_server.runner import completed
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
+from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +71,7 @@ class ShardedFragments:
         self._serving = asyncio.Event()
         self._outcomes: dict[int, asyncio.Future[bool]] = {}
         self._pinned: tuple[Version, ...] = ()
-        self._gathering: asyncio.Task[None] | None = None
+        self._saving: asyncio.Task[None] | None = None
         self._changes = ChangeLogger(logger)
 
     @property
@@ -292,7 +296,7 @@ class ShardedFragments:
         while True:
             group = await self.serving()
             try:
-                await group.commit(record.versions, self._pinned)
+                await group.commit(record.versions, self._pinned, lacks_standby=lacks_standby)
             except DilocoError as error:
                 group.fail(error)
             else:
@@ -324,27 +328,28 @@ class ShardedFragments:
         return self._update_bytes[newest.fragment]
 
     def pin(self, cut: Cut) -> asyncio.Task[None]:
-        """Starts to copy a cut from the shards into its snapshot, one fragment at a time."""
-        self._pinned, self._gathering = cut.record.versions, asyncio.create_task(self._gather(cut))
-        return self._gathering
+        """See `Fragments`. The shards keep the versions until they have written them."""
+        self._pinned, self._saving = cut.record.versions, asyncio.create_task(self._save(cut))
+        return self._saving
 
     def unpin(self) -> None:
-        """Stops copying a snapshot that has failed."""
-        if self._gathering is not None:
-            self._gathering.cancel()
+        """See `Fragments`."""
+        if self._saving is not None:
+            self._saving.cancel()
 
-    async def _gather(self, cut: Cut) -> None:
-        committer, record = self._deps.committer, cut.record
-        store, runner = committer.store, committer.snapshot_runner
-
-        async def copy(fragment: int, version: Version) -> FragmentLog:
-            state = await self.connected().read_state(fragment, version, runner)
-            return await runner.submit(lambda: store.pin_state(record, fragment, state))
-
+    async def _save(self, cut: Cut) -> None:
+        committer, uploads, record = self._deps.committer, self._deps.uploads, cut.record
+        name, runner = SnapshotName(record.term, record.global_step), committer.snapshot_runner
         try:
-            await runner.submit(lambda: store.pin(cut))
-            logs = [await copy(*item) for item in enumerate(record.versions)]
-            await runner.submit(lambda: store.pin_logs(record, logs))
+            if (folder := self._shards.snapshots) is None:
+                raise DilocoError(Reason.SNAPSHOT_FAILED, "the shards have no folder for snapshots")
+            await runner.submit(partial(committer.store.pin, cut))
+            reach(FaultPoint.MID_SNAPSHOT)
+            if uploads is not None:
+                await uploads.claim(name, record.run_id)
+                runner = uploads.runner
+            snapshot = SnapshotRanges(folder / str(name), cut.num_shards)
+            await SnapshotTransfer(self.connected(), snapshot, record.versions, runner).save()
         finally:
             if self._pinned is record.versions:
                 self._pinned = ()

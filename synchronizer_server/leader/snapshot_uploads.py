@@ -30,6 +30,10 @@ class SnapshotUploads:
         """Returns the complete snapshots, oldest first. Raises RUN_MISMATCH for another run's."""
         return await self.runner.submit(lambda: self.remote.complete(run_id, self.staging.parent))
 
+    async def claim(self, name: SnapshotName, run_id: str) -> None:
+        """See `RemoteSnapshots.claim`."""
+        await self.runner.submit(lambda: self.remote.claim(name, run_id, self.staging))
+
     async def upload(self, manifest: Manifest, keep: int) -> None:
         """Uploads a pinned snapshot. Cancelling it, as the end of a term does, stops the upload."""
         stop = threading.Event()

@@ -162,10 +162,12 @@ def restore_stores(
     """Restores several stores of a run alike; returns the result of the most advanced one."""
     paths = sorted(paths, key=lambda path: StorePaths(path, 0).newest(), reverse=True)
     staging = paths[0] / STAGING
-    folder = staging if isinstance(snapshots, Url) else snapshots
+    folder, url = (staging, snapshots) if isinstance(snapshots, Url) else (snapshots, None)
     with contextlib.ExitStack() as stack:
         stores = [
-            stack.enter_context(contextlib.closing(DiskStore(path, run_id, snapshots=folder)))
+            stack.enter_context(
+                contextlib.closing(DiskStore(path, run_id, snapshots=folder, origin=url))
+            )
             for path in paths
         ]
         term = 1 + max(store.highest_term() for store in stores)

@@ -17,6 +17,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.capacity import machine
 from synchronizer_server.node.ports import Ports
+from synchronizer_server.node.snapshot_folder import WAIT_S
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.shard import RangeService, ShardService
@@ -56,10 +57,18 @@ class ShardProcess:
                 stack.enter_context(contextlib.closing(ThreadRunner(name)))
                 for name in ("tensors", "store", "reads")
             )
+            snapshots = ThreadRunner("snapshots")
+            stack.callback(snapshots.close, WAIT_S)  # object storage must not delay a stop
             background = stack.enter_context(ThreadPoolExecutor(1, "checkpoints"))
             self.shard = Shard(
                 RangeStore(volume),
-                Workers(tensors=tensors, store=store, reads=reads, background=background.submit),
+                Workers(
+                    tensors=tensors,
+                    store=store,
+                    reads=reads,
+                    snapshots=snapshots,
+                    background=background.submit,
+                ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
                 measure=_Meter(settings).measure,
                 checkpoint_every=settings.checkpoint_every,

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import grpc.aio
@@ -32,10 +33,12 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
+from synchronizer_server.shards.syncing import DeferredSync
 from synchronizer_server.shards.transfer import (
     Incoming,
     Outgoing,
@@ -55,6 +58,7 @@ _TIMEOUT_SHARE: Final = 0.6
 """The timeout of a shard, as a share of the leader lease's. A standby cannot acknowledge a round
 while a shard of the leader is silent, and the leader must blame that shard before the standby."""
 
+_AFTER_POWER_CUT: Final = "if its machine has crashed, restart the synchronizer"
 _REMEDY: Final = (
     "start that shard with its own store, in the same order of --shard-addresses; if the store is "
     "gone, restore a snapshot or promote a standby"
@@ -71,6 +75,8 @@ class Shards:
         security: how connections are protected.
         opener: opens the gRPC channels.
         store_id: the id of this process's store, from its `StoreIdentity`.
+        deferred: when rounds are synced to disk; None for before each is published.
+        snapshots: the folder or URL of the snapshots; None if the run can take none.
 
     Attributes:
         views: the state of each shard, for the status.
@@ -85,7 +91,10 @@ class Shards:
         opener: ChannelOpener,
         *,
         store_id: str = "",
+        deferred: DeferredSync | None = None,
+        snapshots: Path | Url | None = None,
     ) -> None:
+        self.snapshots, self._deferred = snapshots, deferred
         self.addresses = tuple(addresses)
         self.views = [ShardView(*item) for item in enumerate(addresses)]
         self._run_id, self._process_id, self._store_id = settings.run_id, process_id, store_id
@@ -112,7 +121,8 @@ class Shards:
         Raises:
             DilocoError: naming the first shard that does not answer.
         """
-        group = Group([ShardLink(x, self._dial, self._timeout_s) for x in self.views], self._run_id)
+        links = [ShardLink(x, self._dial, self._timeout_s) for x in self.views]
+        group = Group(links, self._run_id, self._deferred)
         tasks = [asyncio.ensure_future(group.serve(link)) for link in group.links]
         try:
             await self._greet(group)
@@ -205,7 +215,9 @@ class Group:
         on_copied: called with the number of bytes that a shard has newly copied from another.
     """
 
-    def __init__(self, links: list[ShardLink], run_id: str) -> None:
+    def __init__(self, links: list[ShardLink], run_id: str, deferred: DeferredSync | None) -> None:
+        self._deferred = deferred
+        self._num_unsynced: int | None = None  # unknown before the first sync
         self.links, self._run_id = links, run_id
         self.has_rounds = False
         self.foreign: list[ShardView] = []
@@ -219,6 +231,7 @@ class Group:
         self._squares: dict[int, dict[int, bytes]] = {}  # by global step, then by shard
         self._copied: dict[int, int] = {}
         self._loaded: dict[int, Version] = {}
+        self._recorded: dict[int, Version] = {}
         self._committed: dict[int, Version] = {}
 
     # -- the connection ---------------------------------------------------------------------------
@@ -230,7 +243,7 @@ class Group:
             return
         link.view.is_connected, blamed = False, link.view.blame(error)
         if self._has_begun:
-            self.fail(_with_remedy(blamed))
+            self.fail(self._with_remedy(blamed))
         link.close(blamed.message)
 
     def begin(self) -> None:
@@ -258,6 +271,7 @@ class Group:
             description_json=json.dumps(description),
             settings_json=json.dumps({**dataclasses.asdict(settings), "trainer_json": ""}),
             term=term,
+            defers_sync=self._deferred is not None,
         )
         for link in self.links:
             link.view.num_parameters = Share(link.view.number, len(self.links)).num_parameters(
@@ -279,10 +293,15 @@ class Group:
         for link in self.links:
             link.view.error = None
 
+    @property
+    def layout(self) -> Layout:
+        """The layout that `describe` was given."""
+        assert self._layout is not None, "the run is described"
+        return self._layout
+
     def ranges(self, fragment: int) -> tuple[Range, ...]:
         """Returns the ranges of a fragment."""
-        assert self._layout is not None, "the run is described"
-        return ranges_of(self._layout, fragment, len(self.links))
+        return ranges_of(self.layout, fragment, len(self.links))
 
     def _on_message(self, shard: int, message: pb.ControlResponse) -> None:
         if message.HasField("squares"):
@@ -314,8 +333,14 @@ class Group:
         try:
             checked(response)
         except DilocoError as error:
-            return _with_remedy(self.links[shard].view.blame(error))
+            return self._with_remedy(self.links[shard].view.blame(error))
         raise AssertionError("the command has failed")
+
+    def _with_remedy(self, error: DilocoError) -> DilocoError:
+        if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
+            return error
+        remedy = _REMEDY if self._deferred is None else f"{_AFTER_POWER_CUT}; otherwise {_REMEDY}"
+        return DilocoError(error.reason, f"{error.message}; {remedy}", **error.details)
 
     # -- pushes -----------------------------------------------------------------------------------
 
@@ -424,17 +449,36 @@ class Group:
         """Has the shards store versions and make them current, copying them from ``sources``."""
         await self._load(versions, self._loaded, pb.LoadVersions(), sources)
 
-    async def commit(self, versions: Sequence[Version], pinned: Sequence[Version] = ()) -> None:
-        """Makes the versions of a durable record current, and lets the shards remove older ones.
+    async def commit(
+        self,
+        versions: Sequence[Version],
+        pinned: Sequence[Version] = (),
+        *,
+        lacks_standby: bool = False,
+    ) -> None:
+        """Makes the versions of the newest record current. Once it is synced, older ones may go.
 
         It verifies each version against the digests of its ranges, as `load` does.
 
         Args:
             versions: the record's versions. Only those that are new to the group are sent.
             pinned: an earlier record's versions, which must remain readable.
+            lacks_standby: see `Fragments.commit`.
         """
+        if (deferred := self._deferred) is not None:
+            count = self._num_unsynced
+            if count is not None and not deferred.is_due(count, lacks_standby=lacks_standby):
+                self._num_unsynced = count + 1
+                await self._load(versions, self._recorded, pb.LoadVersions(is_recorded=True), ())
+                return
+            # All must have synced before any removes the files of an earlier record.
+            syncs = pb.LoadVersions(syncs=True)
+            asked = {x.view.number: x.ask(pb.ControlRequest(load=syncs)) for x in self.links}
+            await deferred.sync_record()
+            await self._results(asked)
         order = pb.LoadVersions(is_committed=True, pinned=held_to(dict(enumerate(pinned))))
         await self._load(versions, self._committed, order, ())
+        self._recorded, self._num_unsynced = dict(self._committed), 0
 
     async def _load(
         self,
@@ -447,6 +491,7 @@ class Group:
         by_shard: dict[int, dict[int, Version]] = {}
         for fragment, version in wanted.items():
             self._loaded.pop(fragment, None)
+            self._recorded.pop(fragment, None)
             self._committed.pop(fragment, None)
             for part in self.ranges(fragment):
                 by_shard.setdefault(part.shard, {})[fragment] = version
@@ -476,51 +521,41 @@ class Group:
 
     # -- whole states -----------------------------------------------------------------------------
 
-    async def read_state(self, fragment: int, version: Version, runner: Runner) -> FragmentState:
-        """Gathers the state of a fragment, which takes 12 bytes per element here."""
-        ranges = self.ranges(fragment)
-        whole = FragmentState.empty(ranges[-1].stop)
-
-        def put(part: Range, file: Incoming) -> None:
-            whole.put(part.start, file.apply(None).state)
-
-        for part in ranges:
-            request = pb.ReadRequest(
-                run_id=self._run_id,
-                shard=part.shard,
-                fragment=fragment,
-                version=version_to(version),
-            )
-            share, size = Share(part.shard, len(self.links)), part.num_elements
-            async with aclosing(responses_of(self.links[part.shard].files.Read(request))) as stream:
-                async for file in receive_files(stream, share, partial(lambda n, _: n, size)):
-                    await runner.submit(partial(put, part, file))
-        if not await runner.submit(partial(whole.is_version, version)):
-            why = f"the shards did not send version {version} of fragment {fragment}"
-            raise DilocoError(Reason.DIGEST_MISMATCH, why)
-        return whole
+    async def read_range(self, fragment: int, version: Version, part: Range) -> Incoming:
+        """Fetches the checkpoint of a range, which takes 12 bytes per element here."""
+        request = pb.ReadRequest(
+            run_id=self._run_id, shard=part.shard, fragment=fragment, version=version_to(version)
+        )
+        wanted = self._checkpoint(fragment, version, part)
+        async with aclosing(responses_of(self.links[part.shard].files.Read(request))) as stream:
+            files = [
+                x async for x in receive_files(stream, wanted.share, lambda _: part.num_elements)
+            ]
+        if [x.file for x in files] != [wanted]:
+            raise DilocoError(Reason.TRUNCATED, f"{wanted.name} did not arrive")
+        return files[0]
 
     async def write_state(
         self, fragment: int, version: Version, state: FragmentState, runner: Runner
     ) -> None:
         """Stores the state of a fragment in the shards, as their checkpoints of a version."""
-
-        def encode(part: Range) -> Outgoing:
-            share = Share(part.shard, len(self.links))
-            file = RangeFile(share, fragment, Position.of(version), is_entry=False)
-            return Outgoing.of(file, encode_checkpoint(file, state.within(part.start, part.stop)))
-
         for part in self.ranges(fragment):
-            link, outgoing = self.links[part.shard], await runner.submit(partial(encode, part))
-            # Write uses another connection, and could overtake `describe`, which has no result.
-            await self._results({part.shard: link.ask(pb.ControlRequest(load=pb.LoadVersions()))})
-            try:
-                await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
-            except DilocoError as error:
-                raise link.view.blame(error) from None
+            own = state.within(part.start, part.stop)
+            await self.write_range(fragment, version, part, own, runner)
 
+    async def write_range(
+        self, fragment: int, version: Version, part: Range, state: FragmentState, runner: Runner
+    ) -> None:
+        """Like `write_state`, for the state of one range."""
+        link, file = self.links[part.shard], self._checkpoint(fragment, version, part)
+        outgoing = await runner.submit(lambda: Outgoing.of(file, encode_checkpoint(file, state)))
+        # Write uses another connection, and could overtake `describe`, which has no result.
+        await self._results({part.shard: link.ask(pb.ControlRequest(load=pb.LoadVersions()))})
+        try:
+            await response_of(link.files.Write(outgoing.messages(pb.WriteRequest)))
+        except DilocoError as error:
+            raise link.view.blame(error) from None
 
-def _with_remedy(error: DilocoError) -> DilocoError:
-    if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
-        return error
-    return DilocoError(error.reason, f"{error.message}; {_REMEDY}", **error.details)
+    def _checkpoint(self, fragment: int, version: Version, part: Range) -> RangeFile:
+        share = Share(part.shard, len(self.links))
+        return RangeFile(share, fragment, Position.of(version), is_entry=False)

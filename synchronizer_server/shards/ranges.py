@@ -15,7 +15,7 @@ from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Coded, Vector
-from decoupled_diloco.layout import Layout, Share
+from decoupled_diloco.layout import Layout, Range, Share
 from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, encode_checkpoint
 from decoupled_diloco.values.versions import Version
@@ -27,6 +27,7 @@ from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
 from synchronizer_server.store.log_policy import is_checkpoint_due, max_catch_up_bytes
 from synchronizer_server.store.logs import Background
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
@@ -44,12 +45,14 @@ class Workers:
         tensors: validates and merges.
         store: writes log entries, and loads versions.
         reads: prepares files for other processes, which must not delay a round.
+        snapshots: writes and reads snapshots, which may wait for the network.
         background: writes checkpoints and removes files.
     """
 
     tensors: Runner
     store: Runner
     reads: Runner
+    snapshots: Runner
     background: Background
 
 
@@ -90,10 +93,13 @@ class Ranges:
 
     def num_elements(self, fragment: int) -> int:
         """Returns the length of its range of a fragment. Raises UNKNOWN_FRAGMENT if it has none."""
+        return self._range_of(fragment).num_elements
+
+    def _range_of(self, fragment: int) -> Range:
         if (part := self.share.range_of(self.layout, fragment)) is None:
             why = f"{self.share} holds no range of fragment {fragment}"
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, why)
-        return part.num_elements
+        return part
 
     def version(self, fragment: int) -> Version:
         """Returns the current version of a fragment."""
@@ -114,7 +120,7 @@ class Ranges:
     # -- the two phases of a commit ---------------------------------------------------------------
 
     async def prepare(self, fragment: int, merged: Merged) -> None:
-        """Makes a next version durable. It has no effect until `load` names it."""
+        """Logs a next version. It has no effect until `load` names it."""
         entry = merged.entry
         file = self._file(fragment, merged.update.result, is_entry=entry is not None)
 
@@ -152,14 +158,16 @@ class Ranges:
         self._make_current(version, rebuilt.state, update)
         return rebuilt.state
 
-    async def commit(self, fragment: int, pinned: Mapping[int, Version]) -> None:
-        """Notes that a durable record names the current version, so that older files may go."""
+    async def commit(
+        self, fragment: int, pinned: Mapping[int, Version], *, is_durable: bool
+    ) -> None:
+        """Notes that a record names the current version. If it is durable, older files may go."""
         version, state = self.version(fragment), self.state(fragment)
         target, store = self._file(fragment, version), self._store
         pins = [Position.of(pinned[fragment])] if fragment in pinned else []
 
         def outdate() -> int:
-            if unneeded := store.take_unneeded(target, self.num_retained, pins):
+            if is_durable and (unneeded := store.take_unneeded(target, self.num_retained, pins)):
                 self._workers.background(partial(store.remove, unneeded))
             return store.log_length(target)
 
@@ -275,6 +283,29 @@ class Ranges:
             return memory.zeros(len(published), np.float32) if shift is None else shift
 
         return make
+
+    # -- snapshots --------------------------------------------------------------------------------
+
+    async def save(self, fragment: int, version: Version, snapshot: SnapshotRanges) -> None:
+        """Writes the current or a pinned version into a snapshot. Raises DilocoError."""
+        self._range_of(fragment)
+        file = self._file(fragment, version)
+        current = self.state(fragment) if self.version(fragment) == version else None
+
+        def write() -> None:
+            state = current or self.state_at(fragment, version)
+            snapshot.write(file.name, encode_checkpoint(file, state))
+            reach(FaultPoint.MID_SNAPSHOT)
+
+        await self._workers.snapshots.submit(write)
+
+    async def restore(self, fragment: int, version: Version, snapshot: SnapshotRanges) -> None:
+        """Stores its range of a snapshot's fragment as a checkpoint. Raises DilocoError."""
+        read = partial(snapshot.read, self.layout, fragment, version, self._range_of(fragment))
+        state, file = await self._workers.snapshots.submit(read), self._file(fragment, version)
+        await self._workers.store.submit(
+            lambda: self._store.write(file, encode_checkpoint(file, state), None)
+        )
 
     # -- what other processes read ----------------------------------------------------------------
 

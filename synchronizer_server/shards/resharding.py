@@ -1,7 +1,8 @@
-"""Moves a stored run to another number of shards, before its synchronizer takes any role.
+"""Makes a store and its shards agree, before their synchronizer takes any role.
 
-The way always leads through the synchronizer's own store, one fragment at a time. Each move ends
-with the atomic replacement of one record, so a move that is interrupted just starts again.
+That may mean loading a restored snapshot, moving the run to another number of shards, or giving up
+rounds that a power cut has taken from a shard. A move ends with the atomic replacement of one
+record, so one that is interrupted just starts again.
 """
 
 from __future__ import annotations
@@ -9,110 +10,216 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.layout import ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.store_format import SHARDS_FOLDER
 from decoupled_diloco.telemetry.logs import ChangeLogger
+from decoupled_diloco.values.urls import Url
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import RETRY_S, Group, Shards
 from synchronizer_server.shards.norms import check_norms_fit
+from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.disk import DiskStore
-from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
 
-async def reshard(
-    store: DiskStore, path: Path, shards: Shards | None, settings: RunSettings, runner: Runner
-) -> None:
-    """Makes the store's newest record name the shards that are configured, or none.
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Resharding:
+    """The start of one synchronizer.
 
-    Args:
-        store: the synchronizer's store.
-        path: its directory.
-        shards: the synchronizer's shards; None if it holds its state itself.
+    Attributes:
+        store: its store.
+        path: the store's directory.
+        snapshots: its folder or URL of snapshots.
+        shards: its shards; None if it holds the fragments itself.
         settings: settings of the run.
         runner: runs the store.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT if the stores of the earlier shards are not in reach.
-        DilocoError: a store is damaged or full; RUN_MISMATCH if a shard holds another run.
     """
-    wanted = 1 if shards is None else len(shards)
-    if await runner.submit(store.num_shards) in (None, wanted):
-        return
-    cut = await runner.submit(store.check)
-    if cut is not None and cut.num_shards > 1:
-        await runner.submit(partial(_gather, store, path, cut, wanted, settings))
-    changes = ChangeLogger(logger)
-    while cut is not None and shards is not None:
-        try:
-            async with shards.connect() as group:
-                try:
-                    await _distribute(store, group, settings, runner)
-                except DilocoError:
-                    # Every command of a lost group fails as UNAVAILABLE, whatever the cause was.
-                    if group.lost.done():
-                        raise group.lost.result() from None
+
+    store: DiskStore
+    path: Path
+    snapshots: Path | Url
+    shards: Shards | None
+    settings: RunSettings
+    runner: Runner
+
+    async def run(self) -> None:
+        """Puts the fragments of the newest record where they are configured to be.
+
+        Raises:
+            UsageError: CONFIG_CONFLICT if the stores of the earlier shards are not in reach;
+                SNAPSHOT_NOT_FOUND if a restored snapshot is not.
+            DilocoError: a store is damaged or full; RUN_MISMATCH if a shard holds another run.
+        """
+        store, submit = self.store, self.runner.submit
+        stored = await submit(store.num_shards)
+        wanted = 1 if self.shards is None else len(self.shards)
+        if stored is None or stored == wanted == 1:
+            return
+        await submit(store.check)
+        if (snapshot := await submit(self._restored_snapshot)) is not None:
+            logger.info("loading the snapshot at %s", snapshot.folder)
+            if self.shards is None:
+                await submit(partial(self._load_snapshot, snapshot))
+            await self._with_shards(partial(self._restore, snapshot))
+        elif stored != wanted:
+            if stored > 1:
+                await submit(partial(self._gather, wanted))
+            await self._with_shards(self._distribute)
+        elif len(records := store.fallback_records()) > 1:
+            # The leader or standby meets the same error again, and knows whether it is fatal.
+            with suppress(DilocoError):
+                await self._with_shards(partial(self._fall_back, records))
+
+    async def _with_shards(self, work: Callable[[Group], Awaitable[None]]) -> None:
+        """Does some work with the shards, if there are any, and repeats it if one is lost."""
+        changes = ChangeLogger(logger)
+        while self.shards is not None:
+            try:
+                async with self.shards.connect() as group:
+                    try:
+                        await work(group)
+                    except DilocoError:
+                        # Every command of a lost group fails as UNAVAILABLE, whatever the cause.
+                        if group.lost.done():
+                            raise group.lost.result() from None
+                        raise
+                    return
+            except DilocoError as error:
+                if not error.entry.retry:
                     raise
-                return
-        except DilocoError as error:
-            if not error.entry.retry:
-                raise
-            changes.log("shards", str(error.reason), error.message)
-        await asyncio.sleep(RETRY_S)
+                changes.log("shards", str(error.reason), error.message)
+            await asyncio.sleep(RETRY_S)
 
+    async def _describe(self, group: Group) -> None:
+        description = await self.runner.submit(self.store.read_run)
+        assert description is not None, "a record belongs to a run"
+        layout = layout_from(description, self.settings)
+        check_norms_fit(layout, self.settings)
+        group.describe(description, layout, self.settings, term=0)
 
-def _gather(store: DiskStore, path: Path, cut: Cut, wanted: int, settings: RunSettings) -> None:
-    stored = StoredShards(path, layout_from(store.read_run(), settings), cut.num_shards)
-    if stored.missing:
+    async def _begin_move(self, group: Group) -> None:
+        # Even with the same run id and model, each run would prune the other's files.
+        if group.foreign:
+            why = (
+                "it holds the rounds of another synchronizer's store, so this run was not moved; "
+                "start that shard with an empty directory as its store"
+            )
+            raise group.foreign[0].blame(DilocoError(Reason.RUN_MISMATCH, why))
+        await self._describe(group)
+        logger.info("moving the run into %d shards", len(group.links))
+
+    async def _end_move(self, group: Group, versions: Sequence[Version]) -> None:
+        await group.load(versions, ())
+        record = dataclasses.replace(self.store.cut().record, versions=tuple(versions))
+        await self.runner.submit(partial(self.store.move_to_shards, record, len(group.links)))
+
+    # -- from a snapshot that shards wrote --------------------------------------------------------
+
+    def _restored_snapshot(self) -> SnapshotRanges | None:
+        """Finds the snapshot. The process that restored it may have had it at another path."""
+        if (snapshot := self.store.snapshot_to_load()) is None:
+            return None
+        own = dataclasses.replace(snapshot, folder=self.snapshots / snapshot.folder.name)
+        for candidate in (snapshot, own):
+            try:
+                candidate.find()
+            except DilocoError as error:
+                if error.reason is not Reason.SNAPSHOT_NOT_FOUND:
+                    raise
+            else:
+                return candidate
         raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the run's state lies in {cut.num_shards} shards, but this synchronizer has "
-            f"{wanted if wanted > 1 else 'none'}: give --shard-addresses as before. To change "
-            f"their number, restore a snapshot first, or link the shards' stores into "
-            f"{path / SHARDS_FOLDER}",
+            Reason.SNAPSHOT_NOT_FOUND,
+            f"the run was restored from {snapshot.folder}, which holds its model but is no longer "
+            "there; give the folder of that snapshot with --snapshots, or restore another",
         )
-    logger.info("gathering the run from the stores of %d shards", cut.num_shards)
 
-    def read(fragment: int) -> FragmentState:
-        with ExitStack() as files:
-            return stored.open(fragment, cut.record.versions[fragment], files)()
+    def _load_snapshot(self, snapshot: SnapshotRanges) -> None:
+        layout = layout_from(self.store.read_run(), self.settings)
+        versions = self.store.cut().record.versions
 
-    store.move_from_shards(read)
-    if wanted < cut.num_shards:
-        logger.info("the stores of shards that are no longer used may be deleted")
+        def read(fragment: int) -> FragmentState:
+            (whole,) = ranges_of(layout, fragment, 1)
+            state = snapshot.read(layout, fragment, versions[fragment], whole)
+            if not state.is_version(versions[fragment]):
+                why = f"{snapshot.folder} holds the ranges of another run; restore another snapshot"
+                raise DilocoError(Reason.STORE_CORRUPT, why)
+            return state
 
+        self.store.move_from_shards(read)
 
-async def _distribute(
-    store: DiskStore, group: Group, settings: RunSettings, runner: Runner
-) -> None:
-    if group.foreign:  # even with the same run id and model, each run would prune the other's files
-        why = (
-            "it holds the rounds of another synchronizer's store, so this run was not moved; "
-            "start that shard with an empty directory as its store"
-        )
-        raise group.foreign[0].blame(DilocoError(Reason.RUN_MISMATCH, why))
-    cut, description = store.cut(), await runner.submit(store.read_run)
-    assert description is not None, "a record belongs to a run"
-    layout = layout_from(description, settings)
-    check_norms_fit(layout, settings)
-    group.describe(description, layout, settings, term=0)
-    logger.info("moving the run into %d shards", len(group.links))
-    versions = []
-    for fragment, version in enumerate(cut.record.versions):
-        state = await runner.submit(partial(cut.state, fragment))
-        # Only XXH3 digests can be put together from ranges, and release 0.1.0 stored others.
-        versions.append(dataclasses.replace(version, digest=await runner.submit(state.digest)))
-        await group.write_state(fragment, version, state, runner)
-        del state
-    await group.load(versions, ())
-    record = dataclasses.replace(cut.record, versions=tuple(versions))
-    await runner.submit(partial(store.move_to_shards, record, len(group.links)))
+    async def _restore(self, snapshot: SnapshotRanges, group: Group) -> None:
+        versions = self.store.cut().record.versions
+        await self._begin_move(group)
+        await SnapshotTransfer(group, snapshot, versions, self.runner).restore()
+        await self._end_move(group, versions)
+
+    # -- through the synchronizer's store, one fragment at a time ---------------------------------
+
+    def _gather(self, wanted: int) -> None:
+        cut, layout = self.store.cut(), layout_from(self.store.read_run(), self.settings)
+        stored = StoredShards(self.path, layout, cut.num_shards)
+        if stored.missing:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the run's state lies in {cut.num_shards} shards, but this synchronizer has "
+                f"{wanted if wanted > 1 else 'none'}: give --shard-addresses as before. To change "
+                f"their number, restore a snapshot first, or link the shards' stores into "
+                f"{self.path / SHARDS_FOLDER}",
+            )
+        logger.info("gathering the run from the stores of %d shards", cut.num_shards)
+
+        def read(fragment: int) -> FragmentState:
+            with ExitStack() as files:
+                return stored.open(fragment, cut.record.versions[fragment], files)()
+
+        self.store.move_from_shards(read)
+        if wanted < cut.num_shards:
+            logger.info("the stores of shards that are no longer used may be deleted")
+
+    async def _distribute(self, group: Group) -> None:
+        cut, runner, versions = self.store.cut(), self.runner, []
+        await self._begin_move(group)
+        for fragment, version in enumerate(cut.record.versions):
+            state = await runner.submit(partial(cut.state, fragment))
+            # Only XXH3 digests can be put together from ranges, and release 0.1.0 stored others.
+            versions.append(dataclasses.replace(version, digest=await runner.submit(state.digest)))
+            await group.write_state(fragment, version, state, runner)
+            del state
+        await self._end_move(group, versions)
+
+    # -- after a power cut ------------------------------------------------------------------------
+
+    async def _fall_back(self, records: Sequence[RoundRecord], group: Group) -> None:
+        """Returns to the newest record that all shards hold. Without one, nothing changes."""
+        await self._describe(group)
+        for record in records:
+            try:
+                await group.load(record.versions, ())
+            except DilocoError as error:
+                if error.reason not in (Reason.STORE_LOST, Reason.STORE_CORRUPT):
+                    raise
+                continue
+            if record is not records[0]:
+                logger.warning(
+                    "a shard has lost rounds that were not synced to its disk; resuming from "
+                    "round %d instead of %d",
+                    record.global_step,
+                    records[0].global_step,
+                )
+                await self.runner.submit(partial(self.store.fall_back, record))
+            return

@@ -22,12 +22,14 @@ from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
+from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, receive_files, responses_of
 from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +78,7 @@ class Shard:
         """Returns what the shard reports about itself."""
         info = self._measure()
         info.MergeFrom(self.totals)
-        info.can_damp = True
+        info.can_damp = info.handles_snapshots = True
         return info
 
     def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:
@@ -257,6 +259,12 @@ class Session:
                 self._answer(number, self._load(ranges, request.load))
             case "check":
                 self._answer(number, self._check(ranges, request.check))
+            case "find_snapshot":
+                self._answer(number, self._find_snapshot(request.find_snapshot))
+            case "save":
+                self._answer(number, self._save(ranges, request.save))
+            case "restore":
+                self._answer(number, self._restore(ranges, request.restore))
             case kind:
                 raise malformed(f"an unexpected {kind} command")
 
@@ -270,6 +278,8 @@ class Session:
             except (ValueError, TypeError, AttributeError) as error:
                 raise malformed(f"the description of the run cannot be read: {error}") from None
             shard.store.open_run(settings.run_id, layout.fingerprint)
+            shard.store.defers_sync = run.defers_sync
+            shard.store.sync()  # the durability may have been another until now
             return layout, settings
 
         layout, settings = await shard.workers.store.submit(open_run)
@@ -285,7 +295,8 @@ class Session:
         store, count, digests = self._shard.store, ranges.layout.num_fragments, {}
         copy = partial(self._copy, ranges, order.source) if order.source else None
         versions, pinned = held_from(order.versions, count), held_from(order.pinned, count)
-        is_round = order.is_committed and self.has_committed
+        is_recorded = order.is_committed or order.is_recorded
+        is_round = is_recorded and self.has_committed
         async with self._loading:
             if is_round:
                 reach(FaultPoint.BEFORE_PUBLISH)
@@ -294,8 +305,10 @@ class Session:
                     digests[fragment] = (await ranges.load(fragment, version, copy)).slab_digests()
                 except DilocoError as error:
                     raise self._explained(error) from error
-            for fragment in versions if order.is_committed else ():
-                await ranges.commit(fragment, pinned)
+            if order.syncs:
+                await self._shard.workers.store.submit(store.sync)
+            for fragment in versions if is_recorded else ():
+                await ranges.commit(fragment, pinned, is_durable=order.is_committed)
             if is_round:
                 reach(FaultPoint.AFTER_PUBLISH)
             elif order.is_committed:
@@ -320,6 +333,32 @@ class Session:
         rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))
         await self._shard.workers.reads.submit(rebuild)
         return pb.ControlResponse()
+
+    async def _find_snapshot(self, folder: pb.SnapshotFolder) -> pb.ControlResponse:
+        await self._open_snapshot(folder, self._share.num_shards)
+        return pb.ControlResponse()
+
+    async def _save(self, ranges: Ranges, order: pb.SnapshotRange) -> pb.ControlResponse:
+        if not order.folder.token:
+            raise malformed("only a snapshot with the leader's marker may be written")
+        snapshot = await self._open_snapshot(order.folder, self._share.num_shards)
+        await ranges.save(order.fragment, version_from(order.version), snapshot)
+        return pb.ControlResponse()
+
+    async def _restore(self, ranges: Ranges, order: pb.SnapshotRange) -> pb.ControlResponse:
+        if self.has_committed:
+            raise malformed("a snapshot may be restored only before this shard serves its run")
+        snapshot = await self._open_snapshot(order.folder, order.num_shards)
+        await self.bind()
+        await ranges.restore(order.fragment, version_from(order.version), snapshot)
+        return pb.ControlResponse()
+
+    async def _open_snapshot(self, folder: pb.SnapshotFolder, num_shards: int) -> SnapshotRanges:
+        if "\0" in folder.location or not 0 < num_shards <= MAX_SHARDS:
+            raise malformed("a snapshot has an invalid location or number of shards")
+        snapshot = SnapshotRanges(path_or_url(folder.location), num_shards)
+        await self._shard.workers.snapshots.submit(partial(snapshot.find, folder.token))
+        return snapshot
 
     async def _copy(
         self, ranges: Ranges, source: str, fragment: int, version: Version, held: Version | None

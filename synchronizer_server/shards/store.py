@@ -45,6 +45,7 @@ class RangeStore:
 
     Attributes:
         store_id: the id of the synchronizer's store whose run it holds; empty if that is unknown.
+        defers_sync: whether log entries become durable only with `sync`.
     """
 
     def __init__(self, volume: Volume) -> None:
@@ -53,6 +54,7 @@ class RangeStore:
         self._files: defaultdict[tuple[Share, int], set[RangeFile]] = defaultdict(set)
         self._bases: dict[RangeFile, Position] = {}
         self._failed_bytes = 0
+        self.defers_sync = False
         for file in filter(None, map(RangeFile.parse, volume.names())):
             self._files[file.share, file.fragment].add(file)
         self.store_id = self._read_if_exists(_STORE_ID).decode(errors="replace")
@@ -161,7 +163,10 @@ class RangeStore:
     def write(self, file: RangeFile, parts: Sequence[Payload], base: Position | None) -> None:
         """Writes or replaces a file; ``base`` is that of a log entry."""
         try:
-            self._volume.write(file.name, parts)
+            if file.is_entry and self.defers_sync:
+                self._volume.write_unsynced(file.name, parts)
+            else:
+                self._volume.write(file.name, parts)
         except DilocoError:
             if file.is_entry:
                 self._failed_bytes = sum(map(len, parts))
@@ -170,6 +175,10 @@ class RangeStore:
             self._bases[file] = base
         with self._lock:
             self._files[file.share, file.fragment].add(file)
+
+    def sync(self) -> None:
+        """Makes all files survive a power cut."""
+        self._volume.sync()
 
     def discard(self, file: RangeFile) -> None:
         """Removes a file, if it exists. The next `write` makes that durable."""
@@ -222,13 +231,21 @@ class RangeStore:
     def _ancestry(
         self, checkpoint: RangeFile, existing: set[RangeFile], num_retained: int
     ) -> Iterator[RangeFile]:
+        is_rebuildable = False
         while True:
             yield checkpoint
+            is_rebuildable = is_rebuildable or checkpoint in existing
             entry = checkpoint._replace(is_entry=True)
             if entry not in existing or (num_retained <= 0 and checkpoint in existing):
                 return
             yield entry
-            checkpoint = checkpoint._replace(position=self._base_of(entry))
+            try:
+                checkpoint = checkpoint._replace(position=self._base_of(entry))
+            except DilocoError as error:
+                # A power cut may have damaged an entry that a checkpoint has replaced.
+                if is_rebuildable and error.reason is Reason.STORE_CORRUPT:
+                    return
+                raise
             num_retained -= 1
 
     def _forget(self, files: Iterable[RangeFile]) -> list[RangeFile]:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Protocol
 
 from decoupled_diloco.codecs import Payload
+from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.store.files import (
     TEMPORARY_SUFFIX,
     WriterLock,
     make_directory,
     storage_errors,
+    sync_all,
     sync_path,
     write_atomic,
 )
@@ -31,6 +34,12 @@ class Volume(Protocol):
     def write(self, name: str, parts: Sequence[Payload]) -> None:
         """Writes or replaces a whole file, which then survives a power cut."""
 
+    def write_unsynced(self, name: str, parts: Sequence[Payload]) -> None:
+        """Like `write`, but a power cut before the next `sync` may remove or damage the file."""
+
+    def sync(self) -> None:
+        """Makes all files survive a power cut."""
+
     def remove(self, name: str) -> None:
         """Removes a file; a missing one is fine."""
 
@@ -46,6 +55,10 @@ class DiskVolume:
         self._path = path
         make_directory(path)
         self._lock = WriterLock(path / "lock")
+        self._syncing = threading.Lock()
+        # An earlier process may have left its log entries unsynced.
+        files = filter(None, map(RangeFile.parse, self.names()))
+        self._unsynced = {path / file.name for file in files if file.is_entry}
         for name in self.names():
             if name.startswith("shard") and name.endswith(TEMPORARY_SUFFIX):
                 self.remove(name)
@@ -64,8 +77,23 @@ class DiskVolume:
         write_atomic(self._path / name, *parts, sync=True)
         sync_path(self._path)
 
+    def write_unsynced(self, name: str, parts: Sequence[Payload]) -> None:
+        """See `Volume`."""
+        self._lock.check(self._path / "lock")
+        write_atomic(self._path / name, *parts, sync=False)
+        with self._syncing:
+            self._unsynced.add(self._path / name)
+
+    def sync(self) -> None:
+        """See `Volume`."""
+        with self._syncing:
+            sync_all({path for path in self._unsynced if path.exists()})
+            self._unsynced.clear()
+
     def remove(self, name: str) -> None:
         """See `Volume`."""
+        with self._syncing:
+            self._unsynced.discard(self._path / name)
         with storage_errors(self._path / name):
             (self._path / name).unlink(missing_ok=True)
 

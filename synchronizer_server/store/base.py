@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Final, Protocol
@@ -11,7 +11,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
-from decoupled_diloco.storage.fragment_log import FragmentLog
 from decoupled_diloco.storage.run_identity import UID_KEY
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
@@ -20,7 +19,7 @@ from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.manifest import Manifest
 
 RunDescription = dict[str, object]
-"""What a run is: its uid, tensor specifications and settings, as JSON values."""
+"""A run's uid, tensor specifications and settings, as JSON values."""
 
 Entries = Mapping[int, LogEntry]
 """By fragment, the step that leads from the stored version to the new one."""
@@ -45,16 +44,16 @@ class RoundStore(Protocol):
 
         Raises:
             DilocoError: ``RUN_MISMATCH`` for another run's store, ``STORE_CORRUPT``,
-                ``STORE_LOST`` when rounds are there without it, ``STORAGE_FAILED``.
+                ``STORE_LOST`` if rounds exist without it, ``STORAGE_FAILED``.
         """
 
     def open_run(self, description: RunDescription) -> RunDescription:
-        """Keeps the description; from the first committed record on the first one stays for good.
+        """Stores the description. It cannot change once a record is committed.
 
         The only exception is described in `is_seeded_again`.
 
         Returns:
-            The one that is kept: compare it with what was given.
+            The stored description, which the caller must compare with its own.
 
         Raises:
             DilocoError: as ``read_run``; ``DISK_FULL``.
@@ -77,7 +76,7 @@ class RoundStore(Protocol):
 
         Args:
             term: above every term that has a record here, and not below ``highest_term``.
-            record: the take-over: the loaded t and versions under the new term. None only in a
+            record: the loaded global step and versions under the new term. None only in a
                 store without a record, where the seed follows.
 
         Raises:
@@ -105,11 +104,11 @@ class RoundStore(Protocol):
             record: seed, or round of the current term.
             fragments: all for the seed, the merged one for a round.
             entries: a fragment with an entry is logged; any other is written whole.
-            force: force the round out to the disk, whatever the durability.
+            force: fsync the round, whatever the durability.
 
         Raises:
             DilocoError: ``STALE_TERM`` when another term is current; ``DISK_FULL``;
-                ``STORAGE_FAILED``; ``STORE_REMOVED`` when what is there is not what was loaded.
+                ``STORAGE_FAILED``; ``STORE_REMOVED`` if loaded files have disappeared.
                 The previous record then stays the newest, and the same or a later commit may
                 follow.
         """
@@ -120,16 +119,16 @@ class RoundStore(Protocol):
         fragments: Mapping[int, FragmentState],
         entries: Entries = NO_ENTRIES,
     ) -> None:
-        """Keeps a record of another process's lineage: what a standby writes.
+        """Stores a record that a standby has received from the leader.
 
-        Whatever the store held before, ``load`` gives this cut back afterwards. A term that was
+        Whatever the store held before, ``load`` returns this cut afterwards. A term that was
         current here ends. A record of the newest term that the store is past, or holds already,
         changes nothing.
 
         Args:
-            record: seed, round or take-over of a term not below ``highest_term``.
-            fragments: at least those whose version (the whole of it) differs from that of the
-                newest record here; of the others nothing is taken.
+            record: seed, round or first record of a term not below ``highest_term``.
+            fragments: at least those whose version (digest included) differs from that of the
+                newest record here; the others are ignored.
             entries: as for ``commit``.
 
         Raises:
@@ -151,7 +150,7 @@ class RoundStore(Protocol):
         """
 
     def flush(self) -> None:
-        """Forces out what durability ``standby`` has left to the kernel of the newest record.
+        """Syncs the newest record and its files, if the durability is ``standby``.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.
@@ -181,22 +180,16 @@ class RoundStore(Protocol):
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
         """
 
-    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
-        """Adds a fragment that was gathered from shards to a pinned snapshot. Raises as ``pin``."""
-
-    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
-        """Makes a pinned snapshot name what ``pin_state`` returned, instead of the shards."""
-
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """Makes a pinned snapshot complete, then removes those that it outdates.
 
         Args:
-            manifest: who is in it.
-            keep: complete snapshots to keep, the newest, at least 1; of the older ones, and of
-                the incomplete ones, nothing stays.
+            manifest: names the snapshot and its learners.
+            keep: number of complete snapshots to keep, at least 1. Older and incomplete ones
+                are removed.
 
         Raises:
-            DilocoError: as ``pin``; the complete snapshots are those of before.
+            DilocoError: as ``pin``; the earlier snapshots are unchanged.
         """
 
     def drop_snapshot(self, name: SnapshotName) -> None:
@@ -216,9 +209,9 @@ class RoundStore(Protocol):
     def restore_snapshot(
         self, name: SnapshotName
     ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
-        """Makes the cut of a snapshot the one to go on from, in place of ``load``.
+        """Resumes from the cut of a snapshot, in place of ``load``.
 
-        It counts once ``begin_term`` has taken it over; until then nothing has changed. Newer
+        It takes effect with ``begin_term``; until then nothing has changed. Newer
         rounds stay in the directories of their terms as long as others of that age.
 
         Raises:
@@ -233,14 +226,14 @@ class RoundStore(Protocol):
 def is_seeded_again(kept: RunDescription, given: RunDescription, global_step: int) -> bool:
     """Whether a store at ``global_step`` holds only a seed, and the descriptions differ in the uid.
 
-    A leader can die with a seed that no standby has heard of. Its successor then draws another uid,
+    A leader can die with a seed that no standby has received. Its successor then draws another uid,
     and the store may adopt that, because it has no training to lose.
     """
     return global_step == 0 and {**kept, UID_KEY: ""} == {**given, UID_KEY: ""}
 
 
 def snapshot_missing(name: SnapshotName, there: Iterable[Manifest]) -> DilocoError:
-    """The error for a snapshot that is not there."""
+    """Returns the error for a missing snapshot."""
     names = ", ".join(str(manifest.name) for manifest in there) or "none"
     return DilocoError(
         Reason.SNAPSHOT_NOT_FOUND,

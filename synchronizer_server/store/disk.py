@@ -7,6 +7,7 @@
     PATH/group-000/term-00000001/round-0000000123.json         round record
     PATH/group-000/term-00000001/fragment-0003-0000000099.safetensors     checkpoint
     PATH/group-000/term-00000001/gradient-0003-0000000123.bin             log entry
+    PATH/group-000/term-00000001/restoring.json                a snapshot that is yet to be loaded
 
 A record names a checkpoint and the log entries after it for each fragment, so a record with all its
 files is a complete cut of the group. A record file appears only after those files are safe. A crash
@@ -18,18 +19,15 @@ the final lineage.
 
 The durability modes:
 
-- ``disk`` forces every file out before ``commit`` or ``install`` returns: nothing committed is
-  lost to a crash of the process, the machine or the power.
-- ``async`` leaves a round's files to the kernel: a crash of the process loses nothing; a crash of
-  the machine or the power may lose the newest rounds, at most twice ``keep_rounds``, since older
-  ones are removed only after the kept ones were forced out.
-- ``standby`` is ``async`` on this disk; the rounds that a crash of this machine takes are those
-  that a standby has acknowledged, so only both machines failing at once loses any. The leader
-  passes ``force`` while no standby is in sync. The round and every file that its record names are
-  then as durable as with ``disk``.
+- ``disk`` syncs every file before ``commit`` or ``install`` returns, so a committed round survives
+  a power cut.
+- ``async`` leaves a round's files in the page cache. A crash of the process loses nothing. A power
+  cut loses at most twice ``keep_rounds`` rounds, because older ones are removed only after a sync.
+- ``standby`` is like ``async``, but the leader syncs each round that no standby has acknowledged.
+  Rounds are lost only if both machines fail at once.
 
-Seed, start of a term and the first record that a standby gets of a term are always forced out. So
-is every record whose fragments lie in shards, because those keep only what the newest record needs.
+The seed, the start of a term and a standby's first record of a term are always synced. For a store
+whose fragments are in shards, see `synchronizer_server.shards.syncing`.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.storage.store_format import record_name
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
@@ -73,6 +71,7 @@ from synchronizer_server.store.files import (
     write_atomic,
 )
 from synchronizer_server.store.lineage import load_lineage, newest_num_shards, newest_of
+from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
 from synchronizer_server.store.logs import (
     CHECKPOINT_EVERY,
     Background,
@@ -84,11 +83,15 @@ from synchronizer_server.store.logs import (
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.run_file import read_run
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 from synchronizer_server.store.snapshots import DiskSnapshots
 
 logger = logging.getLogger(__name__)
 
 _LARGE_BYTES: Final = 1 << 20
+_RESTORING: Final = "restoring.json"
+_FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
+"""The last synced record of a store with shards, those after it, and one that is being synced."""
 
 
 class DiskStore:
@@ -107,6 +110,7 @@ class DiskStore:
         background: writes checkpoints and removes large files; by default a thread of this store.
         snapshots: directory of the snapshots, which synchronizers of a run may share; within the
             store by default.
+        origin: see `DiskSnapshots`.
 
     Raises:
         DilocoError: ``STORE_LOCKED`` when another process writes there, ``STORAGE_FAILED``,
@@ -126,6 +130,7 @@ class DiskStore:
         checkpoint_every: int = CHECKPOINT_EVERY,
         background: Background | None = None,
         snapshots: Path | None = None,
+        origin: Url | None = None,
     ) -> None:
         assert durability in get_args(Durability), f"durability {durability!r} is not known"
         assert keep_rounds >= 1, "keep_rounds is at least 1"
@@ -137,7 +142,7 @@ class DiskStore:
         self._keep_rounds = keep_rounds
         self._keep_terms = keep_terms
         self._paths = StorePaths(self._root, group, snapshots)
-        self._snapshots = DiskSnapshots(self._paths)
+        self._snapshots = DiskSnapshots(self._paths, origin)
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
         self._background = background or self._thread.submit
@@ -208,7 +213,7 @@ class DiskStore:
         self._term, self._kept, self._loaded, self._written = None, [], False, ()
         self._gone_back, self._restored_buffers, self._stored = False, None, None
         self._logs.start(None)
-        self.read_run()  # another run's store, or one without its description, is told first
+        self.read_run()  # reports another run's store, or a missing description, first
         self._kept, fragments = load_lineage(
             self._paths, self._run_id, self._group, in_memory=in_memory
         )
@@ -219,7 +224,7 @@ class DiskStore:
         self._logs.start(tip.record, tip.logs, tip.num_shards)
         self._term_began_at = tip.record.global_step
         self._end_first_install()
-        if not tip.forced:  # an earlier process may have left it to the kernel
+        if not tip.forced:  # an earlier process may have left it unsynced
             self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
 
@@ -249,6 +254,8 @@ class DiskStore:
         if record is None:
             return
         try:
+            if self._gone_back and tip is not None and tip.num_shards > 1:
+                self._point_to_snapshot(term, tip)
             self.commit(record, {})
         except DilocoError:
             self._term = None
@@ -321,9 +328,9 @@ class DiskStore:
         *,
         force: bool,
     ) -> None:
-        """Writes fragments, then the record on top of the tip; takes all back when that fails."""
+        """Writes fragments, then the record on top of the tip; removes them if that fails."""
         num_shards, path = self._logs.num_shards(fragments), self._record_path(record)
-        sync = force or self._durability == "disk" or num_shards > 1
+        sync = force or self._durability == "disk"
         before = set(self._logs.created)
         try:
             with self._files.priority.hold():
@@ -331,7 +338,7 @@ class DiskStore:
                 logs = self._logs.write(record, fragments, entries, sync=sync)
                 envelope = self._envelope(record, logs, num_shards, forced=sync)
                 if sync and self._unsynced:  # the older files that it names must be durable too
-                    self._force(self._fragment_paths(envelope))
+                    self._sync_files(self._fragment_paths(envelope))
                 with replacing(path, encode_record(envelope), sync=sync):
                     self._files.wait_for_entries()
                     if entries or (num_shards > 1 and record.fragment is not None):
@@ -406,6 +413,38 @@ class DiskStore:
         self._kept, self._unsynced = [envelope], set()
         self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
         self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
+        self._discard([directory / _RESTORING for _, directory in self._paths.terms()])
+
+    def snapshot_to_load(self) -> SnapshotRanges | None:
+        """Returns the restored snapshot that holds the newest record's fragments, until a move."""
+        term, _ = self._paths.newest()
+        data = read_if_exists(self._paths.term(term) / _RESTORING)
+        return None if data is None else SnapshotRanges.decode(data)
+
+    def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
+        name = SnapshotName(restored.record.term, restored.record.global_step)
+        pointer = self._snapshots.ranges(name, restored.num_shards).encode()
+        write_atomic(self._paths.term(term) / _RESTORING, pointer, sync=True)
+        sync_path(self._paths.term(term))
+
+    # -- rounds that shards have not synced -------------------------------------------------------
+
+    def fallback_records(self) -> list[RoundRecord]:
+        """Returns the records that a power cut may have set the shards back to, newest first."""
+        tip = self._tip
+        if tip is None or tip.num_shards == 1 or tip.durability == "disk":
+            return []
+        # The first record of a term repeats the versions of the one before.
+        distinct = {x.record.versions: x.record for x in self._kept}
+        return list(distinct.values())[::-1][:_FALLBACK_RECORDS]
+
+    def fall_back(self, record: RoundRecord) -> None:
+        """Removes the records after one of `fallback_records`. Load the store again afterwards."""
+        position = record.term, record.global_step
+        later = [path for term, step, path in self._paths.records() if (term, step) > position]
+        self._discard(later)
+        sync_all({path.parent for path in later})
+        self._loaded = False
 
     # -- buffers ----------------------------------------------------------------------------------
 
@@ -438,20 +477,6 @@ class DiskStore:
         envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
         self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
 
-    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
-        """See ``RoundStore.pin_state``."""
-        log, parts = checkpoint_of(checkpoint_id(record, fragment), state, record)
-        name = SnapshotName(record.term, record.global_step)
-        self._snapshots.add(name, log.checkpoint.name, parts)
-        reach(FaultPoint.MID_SNAPSHOT)
-        return log
-
-    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
-        """See ``RoundStore.pin_logs``."""
-        content = encode_record(self._envelope(record, logs, 1, forced=True))
-        name = SnapshotName(record.term, record.global_step)
-        self._snapshots.add(name, record_name(record.global_step), [content])
-
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""
         self._snapshots.keep(manifest, keep)
@@ -480,7 +505,7 @@ class DiskStore:
         self._snapshots.put_back(name, envelope)
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
-        self._logs.start(envelope.record, envelope.logs)
+        self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
         self._loaded = self._gone_back = True
         self._restored_buffers = buffers
         return envelope.record, fragments
@@ -489,12 +514,17 @@ class DiskStore:
 
     def flush(self) -> None:
         """See ``RoundStore.flush``."""
-        if self._durability == "standby" and self._kept:
-            newest = self._kept[-1]
-            self._force({self._record_path(newest.record), *self._fragment_paths(newest)})
+        if self._durability == "standby":
+            self.sync()
 
-    def _force(self, paths: set[Path]) -> None:
-        """Forces out those of the files that were left to the kernel."""
+    def sync(self) -> None:
+        """Syncs the newest record and its files. Raises DilocoError STORAGE_FAILED."""
+        if self._kept:
+            newest = self._kept[-1]
+            self._sync_files({self._record_path(newest.record), *self._fragment_paths(newest)})
+
+    def _sync_files(self, paths: set[Path]) -> None:
+        """Syncs those of the files that have not been synced yet."""
         due = paths & self._unsynced
         sync_all(due)
         self._unsynced -= due
@@ -506,7 +536,7 @@ class DiskStore:
                 path.unlink(missing_ok=True)
 
     def _undo(self, written: list[Path]) -> None:
-        """Takes a failed commit back as far as the disk allows; the next commit does the rest."""
+        """Removes the files of a failed commit if it can; the next commit does the rest."""
         self._stored = None
         with contextlib.suppress(DilocoError):  # the caller reports the first error
             self._files.wait_for_entries()
@@ -530,15 +560,19 @@ class DiskStore:
         """Removes old records, then the files that nothing needs any more."""
         tip = self._kept[-1].record
         counted = sum(envelope.record.term == tip.term for envelope in self._kept)
-        if self._durability != "disk" and counted < 2 * self._keep_rounds:
-            return
+        num_rounds = self._keep_rounds
+        if self._durability != "disk":
+            if self._kept[-1].num_shards > 1:
+                num_rounds = max(num_rounds, _FALLBACK_RECORDS)
+            if counted < 2 * num_rounds:
+                return
         is_settled = tip.global_step - self._term_began_at > self._num_retained * len(tip.versions)
         before = self._kept
-        self._kept = newest_of(before, 1 if is_settled else self._keep_terms, self._keep_rounds)
+        self._kept = newest_of(before, 1 if is_settled else self._keep_terms, num_rounds)
         records = {self._record_path(envelope.record) for envelope in self._kept}
         needed = self._logs.needed([envelope.logs for envelope in self._kept])
         if self._unsynced:
-            self._force(records | set(map(self._paths.file, needed)))
+            self._sync_files(records | set(map(self._paths.file, needed)))
             self._unsynced.clear()
         unneeded = ((self._stored or set()) | self._logs.created) - needed
         dropped = [x.record for x in before if self._record_path(x.record) not in records]
@@ -577,7 +611,7 @@ class DiskStore:
                     directory.rmdir()
 
     def _end_first_install(self) -> None:
-        """A record is there: from now on fragments without one are a loss."""
+        """Notes that the store has a record. From now on, a missing record is an error."""
         with storage_errors(self._paths.unfinished), contextlib.suppress(FileNotFoundError):
             self._paths.unfinished.rmdir()
 

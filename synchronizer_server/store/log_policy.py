@@ -1,8 +1,11 @@
-"""When a log is replaced by a whole state. The rules apply to fragments and to their ranges."""
+"""When logs are checkpointed, synced and sent, for fragments and for their ranges."""
 
 from __future__ import annotations
 
 from typing import Final
+
+MAX_UNSYNCED_ROUNDS: Final = 7
+"""Published rounds that a power cut may take from shards, unless the durability is ``disk``."""
 
 _STATE_BYTES_PER_ELEMENT: Final = 12
 

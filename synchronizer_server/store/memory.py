@@ -30,8 +30,6 @@ from synchronizer_server.store.logs import (
     Cut,
     Logs,
     at_once,
-    checkpoint_id,
-    checkpoint_of,
 )
 from synchronizer_server.store.manifest import Manifest
 
@@ -81,7 +79,6 @@ class MemoryStore:
         self._newest: Cut | None = None
         self._pinned: dict[SnapshotName, tuple[Cut, BufferSet | None]] = {}
         self._manifests: dict[SnapshotName, Manifest] = {}
-        self._gathered: dict[FileId, bytes] = {}
         self._restored: SnapshotName | None = None
         self._buffers: BufferSet | None = None
 
@@ -149,7 +146,7 @@ class MemoryStore:
         *,
         force: bool = False,
     ) -> None:
-        """See ``RoundStore.commit``; there is nothing to force."""
+        """See ``RoundStore.commit``; there is nothing to fsync."""
         del force
         assert self._run is not None, "open_run comes before the first record"
         check_commit(record, fragments, term=self._term, tip=self._tip)
@@ -201,19 +198,6 @@ class MemoryStore:
     def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""
         self._pinned[SnapshotName(cut.record.term, cut.record.global_step)] = (cut, self._buffers)
-
-    def pin_state(self, record: RoundRecord, fragment: int, state: FragmentState) -> FragmentLog:
-        """See ``RoundStore.pin_state``."""
-        log, parts = checkpoint_of(checkpoint_id(record, fragment), state, record)
-        self._gathered[log.checkpoint] = b"".join(parts)
-        return log
-
-    def pin_logs(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
-        """See ``RoundStore.pin_logs``."""
-        name = SnapshotName(record.term, record.global_step)
-        self._pinned[name] = (self._logs.hold(record, logs), self._pinned[name][1])
-        self._files.contents.update(self._gathered)
-        self._gathered.clear()
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
         """See ``RoundStore.keep_snapshot``."""

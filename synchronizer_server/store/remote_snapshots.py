@@ -1,8 +1,8 @@
 """Snapshots in object storage, with the same names and files as on disk.
 
 The leader pins a snapshot in its store's ``staging`` folder and uploads it from there, the manifest
-last. Learners upload their checkpoints themselves. Every method blocks on the network, and raises
-the errors of `decoupled_diloco.storage.objects`.
+last. Learners and shards upload their files themselves. Every method blocks on the network, and
+raises the errors of `decoupled_diloco.storage.objects`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from synchronizer_server.store.envelope import decode_manifest, encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import listing
-from synchronizer_server.store.snapshots import retained
+from synchronizer_server.store.snapshots import check_ranges_written, retained
 
 logger = logging.getLogger(__name__)
 
@@ -81,6 +81,16 @@ class RemoteSnapshots:
         else:
             objects.check_writable(self._url)
 
+    def claim(self, name: SnapshotName, run_id: str, staging: Path) -> list[SnapshotName]:
+        """Prepares the folder of a pinned snapshot for writing, and returns the other snapshots.
+
+        Raises:
+            UsageError: RUN_MISMATCH if the URL belongs to another run.
+        """
+        others = [x.name for x in self.complete(run_id, staging / str(name)) if x.name != name]
+        objects.remove([self._url / str(name) / MANIFEST])  # A store's backup may repeat a name.
+        return others
+
     def upload(self, manifest: Manifest, staging: Path, keep: int, stop: threading.Event) -> None:
         """Uploads a pinned snapshot, completes it, and removes those that it outdates.
 
@@ -92,8 +102,7 @@ class RemoteSnapshots:
         """
         name = manifest.name
         source, folder = staging / str(name), self._url / str(name)
-        others = [x.name for x in self.complete(manifest.run_id, source) if x.name != name]
-        objects.remove([folder / MANIFEST])  # A store from a backup may repeat a name.
+        others = self.claim(name, manifest.run_id, staging)
         with storage_errors(source):
             sizes = {path.name: path.stat().st_size for path in listing(source)}
             for file_name in sizes:
@@ -101,6 +110,7 @@ class RemoteSnapshots:
         # The leader of a later term may have pruned the files, taking them for abandoned.
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()
+        check_ranges_written(source, folder)
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
         kept = retained([*others, name], keep, source)
         try:
@@ -124,10 +134,10 @@ class RemoteSnapshots:
             self.drop(name)
 
     def download(self, name: SnapshotName, snapshots: Path) -> None:
-        """Copies a snapshot, without its learner checkpoints, into a folder of snapshots."""
+        """Copies a snapshot, without the files of learners and shards, into a local folder."""
         make_directory(target := snapshots / str(name))
         with storage_errors(target):
-            download_cut(self._url / str(name), target)
+            download_cut(self._url / str(name), target, with_ranges=False)
 
     def mark_unused(self, name: SnapshotName) -> None:
         """Lets the learners resume from their checkpoints in a snapshot once more."""

@@ -3,6 +3,7 @@
     PATH/snapshots/TERM.STEP/round-0000000123.json            the record of the cut
     PATH/snapshots/TERM.STEP/fragment-0003-0000000099.safetensors
     PATH/snapshots/TERM.STEP/gradient-0003-0000000123.bin
+    PATH/snapshots/TERM.STEP/shard-1-of-4.fragment-0003.*     with shards, instead of those two
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
@@ -17,11 +18,10 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
@@ -29,6 +29,7 @@ from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName, names_among
 from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
+from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.envelope import (
     Envelope,
@@ -49,6 +50,7 @@ from synchronizer_server.store.files import (
 from synchronizer_server.store.lineage import StoredFragments
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
 
@@ -56,18 +58,23 @@ _COPY_BYTES: Final = 1 << 22
 _NO_LINKS: Final = frozenset(
     {errno.EXDEV, errno.EPERM, errno.EMLINK, errno.ENOSYS, errno.EOPNOTSUPP}
 )
-"""What file systems without hard links answer: the file is copied."""
+"""The errors of file systems without hard links. The file is then copied."""
 
 
 class DiskSnapshots:
     """The snapshots of one store.
 
     Args:
-        paths: where things lie.
+        paths: the store's paths.
+        origin: the URL that the snapshots were downloaded from, where their ranges have stayed.
     """
 
-    def __init__(self, paths: StorePaths) -> None:
-        self._paths = paths
+    def __init__(self, paths: StorePaths, origin: Url | None = None) -> None:
+        self._paths, self._origin = paths, origin
+
+    def ranges(self, name: SnapshotName, num_shards: int) -> SnapshotRanges:
+        """Returns the range files of a snapshot that shards wrote."""
+        return SnapshotRanges((self._origin or self._paths.snapshots) / str(name), num_shards)
 
     def check_owner(self) -> None:
         """Raises UsageError RUN_MISMATCH if a complete snapshot is not of the store's run."""
@@ -76,7 +83,7 @@ class DiskSnapshots:
             check_own(self._directory(manifest.name), run_uid)
 
     def pin(self, name: SnapshotName, envelope: Envelope) -> None:
-        """Links a record and what it names; forced out before it returns.
+        """Links a record and its files into a snapshot, and syncs them.
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, or as `check_owner`.
@@ -92,22 +99,18 @@ class DiskSnapshots:
             reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
-        self.add(name, record_name(name.global_step), [encode_record(envelope)])
-
-    def add(self, name: SnapshotName, file_name: str, parts: Sequence[Payload]) -> None:
-        """Writes or replaces a file of a pinned snapshot, durably. Raises as `pin`."""
-        directory = self._directory(name)
-        write_atomic(directory / file_name, *parts, sync=True)
+        write_atomic(directory / record_name(name.global_step), encode_record(envelope), sync=True)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
-        """Writes the manifest, then removes what it outdates; that may fail without harm.
+        """Writes the manifest, then tries to remove the snapshots that are no longer kept.
 
         Raises:
             DilocoError: as `pin`.
         """
         self.check_owner()
         directory = self._directory(manifest.name)
+        check_ranges_written(directory, directory)
         write_atomic(directory / MANIFEST, encode_manifest(manifest), sync=True)
         sync_path(directory)
         complete = [found.name for found in self.complete()]
@@ -133,13 +136,13 @@ class DiskSnapshots:
             shutil.rmtree(directory)
 
     def clean(self) -> None:
-        """Removes what a crash left incomplete."""
+        """Removes the incomplete snapshots that a crash has left."""
         self._remove_all(
             name for name in self._names() if not (self._directory(name) / MANIFEST).exists()
         )
 
     def complete(self) -> list[Manifest]:
-        """The complete ones, oldest first; one with a damaged manifest is none, and is told.
+        """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.
@@ -183,6 +186,7 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
+            self.ranges(name, envelope.num_shards).verify(envelope, directory, reads=True)
             return envelope, StoredFragments(envelope, lambda file: directory / file.name).checked()
         except DilocoError as error:
             raise DilocoError(
@@ -198,11 +202,11 @@ class DiskSnapshots:
                 marker.unlink(missing_ok=True)
 
     def buffers_path(self, name: SnapshotName) -> Path:
-        """Where a snapshot has the model's buffers, if it has any."""
+        """Returns the path of the model's buffers in a snapshot. The file may not exist."""
         return self._directory(name) / BUFFERS_FILE
 
     def put_back(self, name: SnapshotName, envelope: Envelope) -> None:
-        """Links what the record names to where the store has it, if it is no longer there.
+        """Links the files of a snapshot's record back into the store.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``.
@@ -225,7 +229,7 @@ class DiskSnapshots:
         return self._paths.snapshots / str(name)
 
     def _names(self) -> list[SnapshotName]:
-        """Names of all that is there, complete or not, oldest first."""
+        """Returns the names of all snapshots, complete or not, oldest first."""
         if not self._paths.snapshots.is_dir():
             return []
         return names_among(path.name for path in listing(self._paths.snapshots))
@@ -245,12 +249,23 @@ def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[S
     displace the restored snapshot, which is the last one that is known to be good.
     """
     new = SnapshotName.parse(pinned.name)
-    record = decode_record(read_if_exists(pinned / record_name(new.global_step)) or b"").record
+    record = _record_in(pinned).record
     names = sorted(complete)
     if (went_back := record.data.went_back) is not None:
         restored, term = SnapshotName.parse(went_back.snapshot), went_back.term
         names.sort(key=lambda name: name <= restored or name.term >= term)
     return {*names[-keep:], new}
+
+
+def check_ranges_written(pinned: Path, folder: Path | Url) -> None:
+    """Raises DilocoError STORE_LOST if ``folder`` lacks a range of the snapshot in ``pinned``."""
+    envelope = _record_in(pinned)
+    SnapshotRanges(folder, envelope.num_shards).verify(envelope, pinned, reads=False)
+
+
+def _record_in(pinned: Path) -> Envelope:
+    name = record_name(SnapshotName.parse(pinned.name).global_step)
+    return decode_record(read_if_exists(pinned / name) or b"")
 
 
 def _files_of(envelope: Envelope) -> Iterator[FileId]:

@@ -29,11 +29,8 @@ def _compressible(fragment, seed):
 
 async def states_of(replica):
     """Gathers every fragment from the shards of a running synchronizer."""
-    engine, states = replica.engine, {}
-    for fragment, version in enumerate(engine.updates.versions()):
-        runner = engine.deps.tensors_runner
-        states[fragment] = await engine.fragments.group.read_state(fragment, version, runner)
-    return states
+    versions = enumerate(replica.engine.updates.versions())
+    return {p: await replica.state_of(p, version) for p, version in versions}
 
 
 async def _record(store: Path) -> dict[str, object]:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
+
 import pytest
 
 from decoupled_diloco.values import versions
@@ -12,6 +15,8 @@ from diloco_fleet.simulation.shard_faults import (
     ShardFault,
     without_standby,
 )
+from synchronizer_server.shards.group import Group, Shards
+from synchronizer_server.shards.syncing import DeferredSync
 from tests.simulation.shard_scenarios import (
     SHARD_SCENARIOS,
     check_ends_in_store_lost,
@@ -36,6 +41,29 @@ def check_seeds(seeds, **options):
 def test_no_invariant_is_broken_by_drawn_faults(seeds):
     counts = [x.counts for x in check_seeds(seeds)]
     assert sum(n for x in counts for name, n in x.items() if "_shard_at_" in name) > len(seeds)
+
+
+@pytest.mark.parametrize("seeds", [(), pytest.param(range(12), marks=RELEASE)])
+def test_durability_standby_syncs_every_round_that_no_standby_has(seeds, monkeypatch):
+    commit, outcomes = Group.commit, set()
+
+    async def observed(group, *arguments, lacks_standby=False):
+        await commit(group, *arguments, lacks_standby=lacks_standby)
+        outcomes.add(("alone" if lacks_standby else "replicated", group._num_unsynced == 0))
+
+    deferred = DeferredSync(needs_standby=True, sync_record=partial(asyncio.sleep, 0.001))
+    monkeypatch.setattr(Group, "commit", observed)
+    monkeypatch.setattr(
+        "diloco_fleet.simulation.synchronizer.Shards", partial(Shards, deferred=deferred)
+    )
+    with sharded_fleet(0) as fleet:
+        _, standby = fleet.until_healthy()
+        fleet.publish_rounds(9)
+        standby.kill()
+        fleet.publish_rounds(3)
+    for seed in seeds:
+        run_seed(seed, has_shards=True)
+    assert outcomes == {("alone", True), ("replicated", True), ("replicated", False)}
 
 
 @RELEASE

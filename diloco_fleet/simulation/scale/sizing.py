@@ -104,6 +104,7 @@ class Sizing:
         synchronizer: the leader, and likewise the standby.
         shard: one shard; None if S is 1.
         total: all processes of all replicas.
+        shared_snapshot_bytes: space in the folder or bucket to which shards write; 0 if S is 1.
     """
 
     params: float
@@ -117,6 +118,7 @@ class Sizing:
     synchronizer: Resources
     shard: Resources | None
     total: Resources
+    shared_snapshot_bytes: float
 
 
 def with_scavenged(model: FleetModel, run: RunSettings) -> RunSettings:
@@ -156,12 +158,7 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         in_bits_per_s=bits_in / count,
         out_bits_per_s=bits_out / count,
     )
-    coordinator = Resources(
-        cores=1,
-        # A snapshot passes through it one fragment at a time.
-        memory_bytes=costs.PROCESS_BYTES + params * costs.state_bytes(run) / run.num_fragments,
-        disk_bytes=snapshots * costs.state_bytes(run),
-    )
+    coordinator = Resources(cores=1, memory_bytes=costs.PROCESS_BYTES, disk_bytes=0.0)
     replica = [holder] if count == 1 else [coordinator, *[holder] * count]
     return Sizing(
         params=params,
@@ -175,6 +172,7 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         synchronizer=replica[0],
         shard=None if count == 1 else holder,
         total=_total(replica, 1 + hub.standby),
+        shared_snapshot_bytes=0.0 if count == 1 else snapshots * costs.state_bytes(run),
     )
 
 

@@ -142,7 +142,8 @@ spec:
 {{- end }}
 
 {{- if or $v.networkPolicy.allowHttps $v.networkPolicy.egress }}
-{{- include "diloco.policy" (list . "egress" (include "diloco.components" (list "learner" "evaluator" "synchronizer")) "Egress") }}
+{{- $writer := and (include "diloco.hasShards" .) (include "diloco.snapshots" .) "shard" }}
+{{- include "diloco.policy" (list . "egress" (include "diloco.components" (list "learner" "evaluator" "synchronizer" $writer)) "Egress") }}
   egress:
     {{- if $v.networkPolicy.allowHttps }}
     - to:

@@ -43,6 +43,13 @@ volumeMounts:
 
 {{- if and (include "diloco.hasHub" .) (include "diloco.hasShards" .) }}
 {{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" }}
+{{- if include "diloco.snapshots" . }}
+{{- /* Shards write their parts of a snapshot, with the synchronizer's credentials and volumes. */}}
+{{- $own = merge $own (pick .Values.synchronizer "envFrom" "volumes" "volumeMounts" "serviceAccountAnnotations") }}
+{{- range .Values.synchronizer.env }}
+{{- if not (hasPrefix "DILOCO_" .name) }}{{ $_ := set $own "env" (append ($own.env | default list) .) }}{{ end }}
+{{- end }}
+{{- end }}
 {{- range $of, $other := dict "synchronizer-0" "synchronizer-1" "synchronizer-1" "synchronizer-0" }}
 {{- $name := print $of "-shard" }}
 ---
@@ -105,6 +112,9 @@ spec:
           configMap: {name: denied}
         - name: tls
           secret: {secretName: {{ $name }}-tls, defaultMode: 288} # 0440
+        {{- end }}
+        {{- range $own.volumes }}
+        - {{ toJson . }}
         {{- end }}
   {{- include "diloco.claimTemplates" (list $ "state" $.Values.synchronizer.shardStorage) | nindent 2 }}
 {{- end }}

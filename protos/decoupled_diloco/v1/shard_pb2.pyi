@@ -35,6 +35,9 @@ class ControlRequest(_message.Message):
     SQUARES_FIELD_NUMBER: _builtins.int
     PREPARE_FIELD_NUMBER: _builtins.int
     CHECK_FIELD_NUMBER: _builtins.int
+    FIND_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    SAVE_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Above 0 if the command has a result, which repeats this number."""
     forget: _builtins.int
@@ -71,6 +74,18 @@ class ControlRequest(_message.Message):
     def check(self) -> _types_pb2.FragmentVersion:
         """Fails unless this version can be rebuilt."""
 
+    @_builtins.property
+    def find_snapshot(self) -> Global___SnapshotFolder:
+        """Fails unless the shard can read this folder."""
+
+    @_builtins.property
+    def save(self) -> Global___SnapshotRange:
+        """Writes the checkpoint of a range into a snapshot."""
+
+    @_builtins.property
+    def restore(self) -> Global___SnapshotRange:
+        """Stores a range as a checkpoint, from the files in a snapshot."""
+
     def __init__(
         self,
         *,
@@ -84,12 +99,15 @@ class ControlRequest(_message.Message):
         squares: Global___Squares | None = ...,
         prepare: Global___PrepareRange | None = ...,
         check: _types_pb2.FragmentVersion | None = ...,
+        find_snapshot: Global___SnapshotFolder | None = ...,
+        save: Global___SnapshotRange | None = ...,
+        restore: Global___SnapshotRange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "prepare", b"prepare", "run", b"run", "squares", b"squares"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "number", b"number", "prepare", b"prepare", "run", b"run", "squares", b"squares"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "number", b"number", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check", "find_snapshot", "save", "restore"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -256,6 +274,7 @@ class ShardInfo(_message.Message):
     BYTES_COPIED_FIELD_NUMBER: _builtins.int
     STORE_ID_FIELD_NUMBER: _builtins.int
     CAN_DAMP_FIELD_NUMBER: _builtins.int
+    HANDLES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -278,6 +297,8 @@ class ShardInfo(_message.Message):
     """The store_id of the synchronizer whose run it holds; empty if that is unknown."""
     can_damp: _builtins.bool
     """True if it applies PrepareRange.damping, which release 0.2.0 ignores."""
+    handles_snapshots: _builtins.bool
+    """True if it knows the commands for snapshots, which release 0.2.0 ignores."""
     def __init__(
         self,
         *,
@@ -292,10 +313,11 @@ class ShardInfo(_message.Message):
         bytes_copied: _builtins.int = ...,
         store_id: _builtins.str = ...,
         can_damp: _builtins.bool = ...,
+        handles_snapshots: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -312,22 +334,26 @@ class ShardRun(_message.Message):
     DESCRIPTION_JSON_FIELD_NUMBER: _builtins.int
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
+    DEFERS_SYNC_FIELD_NUMBER: _builtins.int
     description_json: _builtins.str
     """Description of the run as the store keeps it, a JSON object."""
     settings_json: _builtins.str
     """Settings of the run, a JSON object."""
     term: _builtins.int
     """Term of the rounds that follow; 0 from a standby."""
+    defers_sync: _builtins.bool
+    """True if log entries need no fsync before the next LoadVersions with syncs."""
     def __init__(
         self,
         *,
         description_json: _builtins.str = ...,
         settings_json: _builtins.str = ...,
         term: _builtins.int = ...,
+        defers_sync: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description_json", b"description_json", "settings_json", b"settings_json", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defers_sync", b"defers_sync", "description_json", b"description_json", "settings_json", b"settings_json", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -343,10 +369,16 @@ class LoadVersions(_message.Message):
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     PINNED_FIELD_NUMBER: _builtins.int
+    IS_RECORDED_FIELD_NUMBER: _builtins.int
+    SYNCS_FIELD_NUMBER: _builtins.int
     is_committed: _builtins.bool
     """True if a durable round record names them, so that older files may be removed."""
     source: _builtins.str
     """host:port of the shard to copy missing versions from; empty if there is none."""
+    is_recorded: _builtins.bool
+    """True if a round record names them that a power cut could still undo."""
+    syncs: _builtins.bool
+    """True if all of the shard's files must survive a power cut from the result on."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The versions."""
@@ -362,14 +394,82 @@ class LoadVersions(_message.Message):
         is_committed: _builtins.bool = ...,
         source: _builtins.str = ...,
         pinned: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
+        is_recorded: _builtins.bool = ...,
+        syncs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_committed", b"is_committed", "pinned", b"pinned", "source", b"source", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_committed", b"is_committed", "is_recorded", b"is_recorded", "pinned", b"pinned", "source", b"source", "syncs", b"syncs", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoadVersions: _TypeAlias = LoadVersions  # noqa: Y015
+
+@_typing.final
+class SnapshotFolder(_message.Message):
+    """The folder of one snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCATION_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    location: _builtins.str
+    """An absolute path or a URL."""
+    token: _builtins.str
+    """Names a marker that the leader has put there, which shows that both see the same folder.
+    Without it, the snapshot must be complete, and is only read.
+    """
+    def __init__(
+        self,
+        *,
+        location: _builtins.str = ...,
+        token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["location", b"location", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotFolder: _TypeAlias = SnapshotFolder  # noqa: Y015
+
+@_typing.final
+class SnapshotRange(_message.Message):
+    """A shard's range of one fragment of a snapshot."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOLDER_FIELD_NUMBER: _builtins.int
+    FRAGMENT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    NUM_SHARDS_FIELD_NUMBER: _builtins.int
+    fragment: _builtins.int
+    """The fragment."""
+    num_shards: _builtins.int
+    """Number of shards that wrote, or are writing, the snapshot."""
+    @_builtins.property
+    def folder(self) -> Global___SnapshotFolder:
+        """The snapshot."""
+
+    @_builtins.property
+    def version(self) -> _types_pb2.Version:
+        """Its version in the snapshot."""
+
+    def __init__(
+        self,
+        *,
+        folder: Global___SnapshotFolder | None = ...,
+        fragment: _builtins.int = ...,
+        version: _types_pb2.Version | None = ...,
+        num_shards: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "fragment", b"fragment", "num_shards", b"num_shards", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotRange: _TypeAlias = SnapshotRange  # noqa: Y015
 
 @_typing.final
 class ExpectRange(_message.Message):

@@ -112,8 +112,8 @@ def test_the_plan_sizes_the_shards_of_a_chosen_run(diloco, params) -> None:
     leader, shard, total = sizing["synchronizer"], sizing["shard"], sizing["total"]
     assert 12 * 7e9 / 8 < shard["memory_bytes"] <= 16e9
     assert shard["in_bits_per_s"] == shard["out_bits_per_s"] == pytest.approx(16 * 7e9 / 96)
-    assert leader["memory_bytes"] == 300e6 + 12 * 7e9 / 24
-    assert leader["disk_bytes"] == 3 * 12 * 7e9
+    assert (leader["memory_bytes"], leader["disk_bytes"]) == (300e6, 0)
+    assert sizing["shared_snapshot_bytes"] == 3 * 12 * 7e9
     assert total["cores"] == leader["cores"] + 8 * shard["cores"]
 
 
@@ -181,7 +181,7 @@ def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params
         "Disk per shard": shard["disk_bytes"],
         "Link per shard, each way": max(shard["in_bits_per_s"], shard["out_bits_per_s"]),
         "Leader's memory": leader["memory_bytes"],
-        "Leader's disk": leader["disk_bytes"],
+        "Shared storage for snapshots": sizing["shared_snapshot_bytes"],
     }
     lines = re.findall(r"^\|(.*)\|$", section, re.MULTILINE)
     header, _, *rows = ([cell.strip() for cell in x.split("|")] for x in lines)

@@ -13,14 +13,15 @@ import torch
 from torch import nn
 
 from decoupled_diloco.layout import TensorSpec, layout_in
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.wire import tensors_to
-from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB
 from diloco_fleet.local.plan import free_ports
-from learner_client import Learner
+from learner_client import Learner, load_published
 from learner_client.sync.push_messages import encode, encode_for
 from learner_client.sync.routes import Routes
 from learner_client.transport import GrpcTransport
@@ -121,6 +122,16 @@ class Replica:
     def learner(self, model, learner_id, **options):
         defaults = {"address": self.address, "environ": {}, "join_timeout_s": PATIENCE_S}
         return Learner(model, learner_id=learner_id, **(defaults | options))
+
+    async def state_of(self, fragment, version):
+        """Gathers a version of a fragment from the shards."""
+        group = self.engine.fragments.group
+        whole = FragmentState.empty(group.ranges(fragment)[-1].stop)
+        for part in group.ranges(fragment):
+            checkpoint = await group.read_range(fragment, version, part)
+            whole.put(part.start, checkpoint.apply(None).state)
+        assert whole.is_version(version)
+        return whole
 
     def waits(self):
         waits = self.engine.core.waits(self.engine.deps.clock())
@@ -288,6 +299,18 @@ class Scripted:
         for _ in range(count):
             await self.round()
 
+    async def snapshot(self):
+        """Runs one round and takes its snapshot. Returns the status once that has ended."""
+        snapshots, step = self.engine.snapshots, self.replica.committed + 1
+        taking = self.admin.TakeSnapshot(admin_pb2.TakeSnapshotRequest(request_id=str(step)))
+        await until(lambda: str(step) in snapshots._requests)
+        await self.round()
+        await taking
+        for learner in self.learners:
+            await learner.step(term=self.engine.core.state.term, snapshot=step)
+        await until(lambda: snapshots.status().last.endswith(f".{step}"))
+        return snapshots.status()
+
 
 def gradient_for(fragment, seed):
     """Repeats a short random vector, because drawing a long one takes most of a test."""
@@ -296,9 +319,11 @@ def gradient_for(fragment, seed):
 
 
 @contextlib.asynccontextmanager
-async def scripted(path, num_shards, run=None, *, in_ranges=True) -> AsyncIterator[Scripted]:
+async def scripted(
+    path, num_shards, run=None, *, in_ranges=True, **settings
+) -> AsyncIterator[Scripted]:
     async with (
-        running(path, num_shards, run) as replica,
+        running(path, num_shards, run, **settings) as replica,
         open_channel(replica.address, "test") as channel,
         contextlib.aclosing(GrpcTransport(replica.address)) as leader,
         contextlib.aclosing(Routes("any", leader, GrpcTransport)) as routes,
@@ -308,3 +333,14 @@ async def scripted(path, num_shards, run=None, *, in_ranges=True) -> AsyncIterat
         yield fleet
         for learner in fleet.learners:
             learner.hang_up()
+
+
+async def resumed(path, num_shards, num_rounds, run=None, **settings):
+    async with scripted(path, num_shards, run, **settings) as fleet:
+        await fleet.rounds(num_rounds)
+        return fleet.digests()
+
+
+def exported(source):
+    model = Model()
+    return load_published(model, source), [x.detach().numpy().tobytes() for x in model.weights]

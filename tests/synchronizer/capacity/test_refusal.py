@@ -105,6 +105,12 @@ def test_the_smallest_shard_decides_and_is_named(verdict):
 def test_a_billion_parameters_are_admitted_to_four_shards_of_five_gigabytes(verdict):
     outcome, text = verdict((0.5, 99), *[(5, 99)] * 4, **INT4)
     assert outcome == "warned"
+    assert "a snapshot needs" not in text
+
+
+def test_folder_without_room_for_a_snapshot_of_shards_gets_a_warning(verdict):
+    outcome, text = verdict((0.5, 9), *[(9, 99)] * 4, **INT4)
+    assert outcome == "warned"
     assert "a snapshot needs" in text
 
 

@@ -8,8 +8,6 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.range_files import RangeFile
-from decoupled_diloco.v1 import admin_pb2
-from learner_client import load_published
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
@@ -19,25 +17,15 @@ from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
-    Model,
     Replica,
+    exported,
+    resumed,
     running,
     scripted,
     settings_for,
 )
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
-
-
-async def resumed(path, num_shards, num_rounds, run=None):
-    async with scripted(path, num_shards, run) as fleet:
-        await fleet.rounds(num_rounds)
-        return fleet.digests()
-
-
-def exported(source):
-    model = Model()
-    return load_published(model, source), [x.detach().numpy().tobytes() for x in model.weights]
 
 
 def files_in(store):
@@ -101,13 +89,7 @@ async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_pa
     store = tmp_path / "store"
     async with scripted(store, 3) as fleet:
         await fleet.rounds(NUM_FRAGMENTS)
-        taking = fleet.admin.TakeSnapshot(admin_pb2.TakeSnapshotRequest(request_id="1"))
-        await until(lambda: fleet.engine.snapshots._requests)
-        await fleet.round()
-        await taking
-        for learner in fleet.learners:
-            await learner.step(term=1, snapshot=NUM_FRAGMENTS + 1)
-        await until(lambda: fleet.engine.snapshots.complete)
+        await fleet.snapshot()
     shutil.rmtree(store / "shards")
     with pytest.raises(UsageError, match="lacks the store of shard 0"):
         exported(store)
@@ -129,7 +111,7 @@ async def test_shards_keep_only_what_retained_and_pinned_versions_need(tmp_path)
 
         shards._pinned = seed
         await fleet.rounds(4 * NUM_FRAGMENTS)
-        state = await shards.group.read_state(1, seed[1], fleet.engine.deps.tensors_runner)
+        state = await fleet.replica.state_of(1, seed[1])
         assert state.is_version(seed[1])
         shards._pinned = ()
         await fleet.rounds(NUM_FRAGMENTS)

@@ -1,0 +1,119 @@
+"""Has the shards write their ranges into a snapshot, or read them from one.
+
+All shards work at once, each on one fragment at a time. The ranges of a shard that cannot reach the
+snapshot pass through the synchronizer, which holds only one of them at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Range
+from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.v1 import shard_pb2 as pb
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.runner import Runner
+from synchronizer_server.shards.group import Group
+from synchronizer_server.shards.links import ShardLink, checked
+from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+
+logger = logging.getLogger(__name__)
+
+FIND_TIMEOUT_S: Final = 20.0
+"""Seconds that a shard has to find a snapshot. A firewall may drop its requests silently."""
+
+_Command = Callable[[pb.SnapshotRange], pb.ControlRequest]
+_Relay = Callable[[int, Range], Awaitable[None]]
+
+
+class SnapshotTransfer:
+    """Copies one snapshot from or to the shards. Its methods raise DilocoError.
+
+    Args:
+        group: the connection to the shards, which know the run.
+        snapshot: the snapshot's range files.
+        versions: its version of each fragment.
+        runner: runs the synchronizer's own work on the snapshot.
+    """
+
+    def __init__(
+        self, group: Group, snapshot: SnapshotRanges, versions: Sequence[Version], runner: Runner
+    ) -> None:
+        self._group, self._snapshot, self._versions = group, snapshot, versions
+        self._runner = runner
+        self._folder = pb.SnapshotFolder(location=snapshot.location)
+        self._relaying = asyncio.Lock()
+
+    async def save(self) -> None:
+        """Writes every range into the snapshot. The shards must keep the versions meanwhile."""
+        self._folder.token = await self._runner.submit(self._snapshot.mark)
+        await self._copy_all(lambda x: pb.ControlRequest(save=x), self._relay_save)
+        await self._runner.submit(partial(self._snapshot.unmark, self._folder.token))
+
+    async def restore(self) -> None:
+        """Stores every range in its shard, as a checkpoint."""
+        await self._copy_all(lambda x: pb.ControlRequest(restore=x), self._relay_restore)
+
+    async def _relay_save(self, fragment: int, part: Range) -> None:
+        file, content = await self._group.read_range(fragment, self._versions[fragment], part)
+        await self._runner.submit(partial(self._snapshot.write, file.name, [content]))
+
+    async def _relay_restore(self, fragment: int, part: Range) -> None:
+        group, version = self._group, self._versions[fragment]
+        read = partial(self._snapshot.read, group.layout, fragment, version, part)
+        state = await self._runner.submit(read)
+        await group.write_range(fragment, version, part, state, self._runner)
+
+    async def _copy_all(self, command: _Command, relay: _Relay) -> None:
+        tasks = [asyncio.create_task(self._copy(x, command, relay)) for x in self._group.links]
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _copy(self, link: ShardLink, command: _Command, relay: _Relay) -> None:
+        remaining = {
+            fragment: part
+            for fragment in range(len(self._versions))
+            for part in self._group.ranges(fragment)
+            if part.shard == link.view.number
+        }
+        try:
+            await self._find(link)
+            for fragment in list(remaining):
+                order = pb.SnapshotRange(
+                    folder=self._folder,
+                    fragment=fragment,
+                    version=version_to(self._versions[fragment]),
+                    num_shards=self._snapshot.num_shards,
+                )
+                checked(await link.ask(command(order)))
+                del remaining[fragment]
+        except DilocoError as error:
+            link.check()
+            logger.warning(
+                "shard %d cannot use %s itself, so its ranges pass through the synchronizer: %s",
+                link.view.number,
+                self._snapshot.folder,
+                error.message,
+            )
+        for fragment, part in remaining.items():
+            async with self._relaying:
+                await relay(fragment, part)
+
+    async def _find(self, link: ShardLink) -> None:
+        if not link.view.info.handles_snapshots:
+            raise DilocoError(Reason.UNIMPLEMENTED, "it runs an earlier release")
+        try:
+            async with asyncio.timeout(FIND_TIMEOUT_S):
+                checked(await link.ask(pb.ControlRequest(find_snapshot=self._folder)))
+        except TimeoutError:
+            why = f"the storage has not answered it within {FIND_TIMEOUT_S:g} s"
+            raise DilocoError(Reason.UNAVAILABLE, why) from None

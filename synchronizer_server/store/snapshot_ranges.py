@@ -1,0 +1,173 @@
+"""The model in a snapshot of a run with shards: one checkpoint per range, beside the record.
+
+The files have the names and the format of a shard's store. They can be read into the ranges of any
+other number of shards, or into whole fragments.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout, Range, Share, ranges_of
+from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.fragment_files import checksum_of
+from decoupled_diloco.storage.range_files import Position, RangeFile, apply_file, using
+from decoupled_diloco.storage.snapshots import MANIFEST
+from decoupled_diloco.storage.store_format import (
+    RUN_FILE,
+    SHARDED_FORMAT,
+    described_layout,
+    seal,
+    unseal,
+)
+from decoupled_diloco.values.urls import Url, path_or_url
+from decoupled_diloco.values.versions import Version
+from synchronizer_server.store.envelope import Envelope, decode_run
+from synchronizer_server.store.files import read_if_exists, storage_errors, sync_path, write_atomic
+
+_TOKEN: Final = re.compile(r"[0-9a-f]{16}")
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotRanges:
+    """The range files of one snapshot. Methods block, and raise DilocoError if the storage fails.
+
+    Attributes:
+        folder: the snapshot's folder or URL.
+        num_shards: the number of shards whose ranges it holds.
+    """
+
+    folder: Path | Url
+    num_shards: int
+
+    @property
+    def location(self) -> str:
+        """The folder, as another process can find it."""
+        return str(self.folder if isinstance(self.folder, Url) else self.folder.absolute())
+
+    def encode(self) -> bytes:
+        """Returns the contents of a file that points to this snapshot."""
+        return seal(
+            {"format": SHARDED_FORMAT, "location": self.location, "num_shards": self.num_shards}
+        )
+
+    @classmethod
+    def decode(cls, data: bytes) -> SnapshotRanges:
+        """Undoes `encode`. Raises DilocoError STORE_CORRUPT."""
+        content = unseal(data, (SHARDED_FORMAT,))
+        return cls(path_or_url(content["location"]), content["num_shards"])
+
+    def file(self, shard: int, fragment: int, version: Version) -> RangeFile:
+        """Returns the checkpoint of a range."""
+        share = Share(shard, self.num_shards)
+        return RangeFile(share, fragment, Position.of(version), is_entry=False)
+
+    # -- finding the folder -----------------------------------------------------------------------
+
+    def mark(self) -> str:
+        """Puts a marker into the folder, and returns its token."""
+        token = secrets.token_hex(8)
+        self.write(_marker(token), [b"this snapshot is being written\n"])
+        return token
+
+    def unmark(self, token: str) -> None:
+        """Removes a marker."""
+        if isinstance(path := self.folder / _marker(token), Url):
+            objects.remove([path])
+        else:
+            with storage_errors(path):
+                path.unlink(missing_ok=True)
+
+    def find(self, token: str = "") -> None:
+        """Raises unless this process sees the marker, or without a token the complete snapshot."""
+        path = self.folder / (_marker(token) if token else MANIFEST)
+        if not (objects.exists(path) if isinstance(path, Url) else read_if_exists(path)):
+            raise DilocoError(Reason.SNAPSHOT_NOT_FOUND, f"the snapshot is not at {self.folder}")
+
+    # -- ranges -----------------------------------------------------------------------------------
+
+    def write(self, name: str, parts: Sequence[Payload]) -> None:
+        """Writes a whole file durably."""
+        if isinstance(path := self.folder / name, Url):
+            objects.write(path, parts)
+        else:
+            write_atomic(path, *parts, sync=True)
+            sync_path(path.parent)
+
+    def read(self, layout: Layout, fragment: int, version: Version, wanted: Range) -> FragmentState:
+        """Returns the state of any range of a fragment, from the files that overlap it.
+
+        Raises:
+            DilocoError: STORE_LOST or STORE_CORRUPT, naming the file.
+        """
+        state = FragmentState.empty(wanted.num_elements)
+        for part in ranges_of(layout, fragment, self.num_shards):
+            start, stop = max(part.start, wanted.start), min(part.stop, wanted.stop)
+            if start < stop:
+                stored = self._read(self.file(part.shard, fragment, version), part.num_elements)
+                state.put(
+                    start - wanted.start, stored.within(start - part.start, stop - part.start)
+                )
+                del stored  # before the next file is read
+        return state
+
+    def _read(self, file: RangeFile, num_elements: int) -> FragmentState:
+        path = self.folder / file.name
+        # Outside `using`, which would report an outage as damage.
+        source = io.BytesIO(objects.read(path)) if isinstance(path, Url) else path
+        with (
+            storage_errors(Path(file.name)),
+            using(file),
+            source.open("rb") if isinstance(source, Path) else source as content,
+        ):
+            state = apply_file(file, content, None).state
+            if len(state.published) != num_elements:
+                raise ValueError("it holds a range of another length")
+        return state
+
+    def verify(self, envelope: Envelope, pinned: Path, *, reads: bool) -> None:
+        """Raises STORE_LOST if a range is missing. A snapshot without shards passes.
+
+        Args:
+            envelope: the snapshot's record.
+            pinned: a local folder with the snapshot's description of the run.
+            reads: whether to compare the checksums too, and raise STORE_CORRUPT. Objects are never
+                downloaded for that; they are checked when they are read.
+        """
+        if envelope.num_shards == 1:
+            return
+        described: Any = decode_run(read_if_exists(pinned / RUN_FILE) or b"")[1]["layout"]
+        layout = described_layout(described)
+        uploaded = objects.sizes(self.folder) if isinstance(self.folder, Url) else {}
+        for fragment, version in enumerate(envelope.record.versions):
+            for part in ranges_of(layout, fragment, self.num_shards):
+                file = self.file(part.shard, fragment, version)
+                with storage_errors(Path(file.name)), using(file):
+                    if isinstance(path := self.folder / file.name, Path):
+                        (_compare_checksum if reads else Path.stat)(path)
+                    elif file.name not in uploaded:
+                        raise FileNotFoundError(file.name)
+
+
+def _compare_checksum(path: Path) -> None:
+    """Checks a checkpoint block by block, because a range may not fit into this process."""
+    with path.open("rb") as content:
+        facts = unseal(content.readline(objects.BLOCK_BYTES), (SHARDED_FORMAT,))
+        checksum = checksum_of(iter(lambda: content.read(objects.BLOCK_BYTES), b""))
+    if (facts["name"], facts["content_checksum"]) != (path.name, checksum):
+        raise ValueError("its name or checksum differs from what was written")
+
+
+def _marker(token: str) -> str:
+    if not _TOKEN.fullmatch(token):
+        raise DilocoError(Reason.MALFORMED, f"{token[:40]!r} is not the token of a snapshot")
+    return f"writing-{token}"

@@ -1,0 +1,70 @@
+"""Shards sync as `durability` says, and a power cut takes only the rounds since the last sync."""
+
+import shutil
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.range_files import RangeFile
+from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
+from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
+
+RUN = settings_for(retained_updates=1)
+PERIOD = MAX_UNSYNCED_ROUNDS + 1
+
+
+def unsynced(fleet):
+    """Returns the log entries of shard 1 that a power cut may take, by their round."""
+    process, _ = fleet.replica.shards[1]
+    paths = process.shard.store._volume._unsynced
+    return {RangeFile.parse(x.name).position.global_step: x for x in paths}
+
+
+@pytest.mark.parametrize(
+    ("durability", "rounds"), [("disk", []), ("standby", []), ("async", [1, 2])]
+)
+async def test_only_async_publishes_unsynced_rounds_without_a_standby(tmp_path, durability, rounds):
+    async with scripted(tmp_path, 2, durability=durability) as fleet:
+        await fleet.rounds(2)
+        assert sorted(unsynced(fleet)) == rounds
+
+
+@pytest.mark.parametrize("checkpoint_every", [2, 1000])
+async def test_run_resumes_from_the_newest_round_that_survives_a_power_cut(
+    tmp_path, checkpoint_every
+):
+    store, total = tmp_path / "store", 3 * PERIOD - 1
+    settings = {"durability": "async", "checkpoint_every": checkpoint_every}
+    async with scripted(store, 2, RUN, **settings) as fleet:
+        await fleet.rounds(total)
+        expected, at_risk = fleet.digests(), unsynced(fleet)
+    assert sorted(at_risk) == list(range(2 * PERIOD + 1, total + 1))
+    for path in at_risk.values():
+        path.write_bytes(b"")
+    at_risk[total].unlink()
+    async with scripted(store, 2, RUN, **settings) as fleet:
+        assert 2 * PERIOD <= fleet.replica.committed < total
+        await fleet.rounds(total - fleet.replica.committed)
+        assert fleet.digests() == expected
+    assert await resumed(store, 2, 0, RUN) == expected
+
+
+async def test_leader_that_loses_its_unsynced_records_sets_the_shards_back(tmp_path):
+    expected = await resumed(tmp_path, 2, MAX_UNSYNCED_ROUNDS, RUN, durability="async")
+    for record in sorted(tmp_path.glob("group-000/*/round-*"))[1:]:
+        record.write_bytes(b"")
+    assert await resumed(tmp_path, 2, MAX_UNSYNCED_ROUNDS, RUN, durability="async") == expected
+
+
+async def test_empty_shard_is_not_taken_for_a_power_cut(tmp_path):
+    expected = await resumed(tmp_path, 2, 3, durability="async")
+    shard = tmp_path / "shards" / "1"
+    kept = shard.rename(tmp_path / "kept")
+    with pytest.raises(DilocoError) as caught:
+        await resumed(tmp_path, 2, 0, durability="async")
+    assert caught.value.reason is Reason.STORE_LOST
+    shutil.rmtree(shard)
+    kept.rename(shard)
+    assert await resumed(tmp_path, 2, 0, durability="async") == expected
