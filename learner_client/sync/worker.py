@@ -93,6 +93,7 @@ class Worker:
         self._stop_reason = ""
         self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded: Incarnation | None = None
+        self._usual_loss: float | None = None
         self._turn: object | None = None
         self._session_failure: asyncio.Future[None] | None = None
 
@@ -354,6 +355,7 @@ class Worker:
             )
         elif kind == "quarantine":
             notice = response.quarantine
+            self._usual_loss = notice.usual_loss if notice.HasField("usual_loss") else None
             if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
                 self._exchange.waits(*left_out(notice.reason, notice.seconds))
         elif kind == "traced":
@@ -405,6 +407,7 @@ class Worker:
                 clock=link.clock(),
                 reports_preparing=True,
                 reads_pull_schedule=True,
+                usual_loss=self._usual_loss,
             )
         )
         if grant.term != self._search.leadership.term:

@@ -199,6 +199,20 @@ class LossJudge:
         history = self._histories.get(learner_id)
         return "" if history is None else history.divergence
 
+    def diverged_from(self, learner_id: str) -> float | None:
+        """The usual level of a diverged learner; None while it is healthy."""
+        history = self._histories.get(learner_id)
+        if history is None or not history.divergence:
+            return None
+        return history.windows[-1].usual if history.windows else history.usual_levels[-1]
+
+    def inherit(self, learner_id: str, usual: float) -> None:
+        """Takes over an earlier judge's `diverged_from`, unless this one knows the learner."""
+        if self._tolerance > 0 and learner_id not in self._histories and abs(usual) <= _MAX_LOSS:
+            history = self._histories[learner_id] = _History()
+            history.usual_levels.append(usual)
+            history.divergence = f"its loss rose from {usual:.3g} under an earlier leader"
+
     def spike(self) -> Spike | None:
         """The spike that most learners report now, if there is one."""
         if 2 * len(self._risen) <= len(self._training):

@@ -314,8 +314,7 @@ class Engine:
         if learner is not None and learner.quarantine:
             until = state.quarantine.until(learner_id)
             seconds = 0.0 if until is None else max(until - self.deps.clock(), 0.0)
-            notice = pb.Quarantine(reason=learner.quarantine, seconds=seconds)
-            stream.send(pb.ReportResponse(quarantine=notice))
+            stream.send(self._quarantine_notice(learner_id, learner.quarantine, seconds))
         if state.finished:
             stop = pb.Stop(global_step=state.committed, reason="the run is complete")
             stream.send(pb.ReportResponse(stop=stop))
@@ -366,8 +365,13 @@ class Engine:
         )
         stream = self.streams.get(effect.learner_id)
         if stream is not None:
-            notice = pb.Quarantine(reason=effect.reason, seconds=effect.seconds)
-            self.send(stream, pb.ReportResponse(quarantine=notice))
+            notice = self._quarantine_notice(effect.learner_id, effect.reason, effect.seconds)
+            self.send(stream, notice)
+
+    def _quarantine_notice(self, learner_id: str, reason: str, seconds: float) -> pb.ReportResponse:
+        usual = self.health.losses.diverged_from(learner_id)
+        notice = pb.Quarantine(reason=reason, seconds=seconds, usual_loss=usual)
+        return pb.ReportResponse(quarantine=notice)
 
     def _end_stream(self, effect: fx.Fence | fx.CloseStream) -> None:
         reason = effect.reason if isinstance(effect, fx.CloseStream) else Reason.FENCED

@@ -37,13 +37,14 @@ class HealthMonitor:
         handle: feeds an event to the engine.
 
     Attributes:
+        losses: knows which learners have diverged.
         stalls: knows which learners are stalled.
     """
 
     def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
         settings = deps.settings
         self.stalls = StallDetector(settings.stall_after_s)
-        self._judge = LossJudge(settings.sync_interval, settings.loss_tolerance)
+        self.losses = LossJudge(settings.sync_interval, settings.loss_tolerance)
         self._state = deps.core.state
         self._warnings = deps.warnings
         self._journal = deps.journal
@@ -62,7 +63,7 @@ class HealthMonitor:
         self.stalls.on_step(name, self._state.now)
         self._warnings.resolve(Reason.STALLED, name)
         if event.loss is not None:
-            self._judge.observe(name, event.loss)
+            self.losses.observe(name, event.loss)
         self._apply_verdict(learner)
 
     def on_heartbeat(self, event: ev.Heard, idle_s: float) -> None:
@@ -81,9 +82,9 @@ class HealthMonitor:
         """Takes a change of a learner's membership state."""
         name, state = change.learner_id, LearnerState(change.state)
         self.stalls.forget(name)
-        self._judge.pause(name)
+        self.losses.pause(name)
         if state is LearnerState.DRAINED:
-            self._judge.forget(name)  # the operator's way to accept a site's new data
+            self.losses.forget(name)  # the operator's way to accept a site's new data
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
             self._note_fault(f"{name} left")
@@ -104,12 +105,12 @@ class HealthMonitor:
             self._note_fault(f"fragment {summary.fragment} was rolled back")
         if not self._faults and self._syncs_since(0) < _WARM_UP_SYNCS:
             return
-        if (spike := self._judge.spike()) is not None:
+        if (spike := self.losses.spike()) is not None:
             if self._spike is None or self._syncs_since(self._spike_seen_step) > _FAULT_SYNCS:
                 self._spike = spike
                 self._warn_of_spike(spike)
             self._spike_seen_step = state.committed
-        elif self._spike is not None and self._judge.is_over(self._spike):
+        elif self._spike is not None and self.losses.is_over(self._spike):
             self._spike = None
             self._warnings.resolve(Reason.LOSS_SPIKE, _FLEET)
 
@@ -121,7 +122,7 @@ class HealthMonitor:
 
     def _apply_verdict(self, learner: Learner) -> None:
         state, name = self._state, learner.learner_id
-        divergence = self._judge.divergence(name)
+        divergence = self.losses.divergence(name)
         if not divergence:
             if name in self._diverged:
                 self._diverged.remove(name)
@@ -149,7 +150,7 @@ class HealthMonitor:
 
     def _warn_of_stall(self, learner: Learner) -> None:
         name = learner.learner_id
-        self._judge.pause(name)
+        self.losses.pause(name)
         self._warnings.warn(
             Reason.STALLED,
             name,

@@ -34,6 +34,8 @@ async def report(
         )
         stream.reads_pull_schedule = hello.reads_pull_schedule
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
+        if hello.HasField("usual_loss"):
+            engine.health.losses.inherit(hello.learner_id, hello.usual_loss)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:
             async for message in stream.messages():

@@ -526,12 +526,15 @@ class ReportHello(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     REPORTS_PREPARING_FIELD_NUMBER: _builtins.int
     READS_PULL_SCHEDULE_FIELD_NUMBER: _builtins.int
+    USUAL_LOSS_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     reports_preparing: _builtins.bool
     """True if the learner sends PushPreparing. Others get more time after a silent pull."""
     reads_pull_schedule: _builtins.bool
     """True if the learner reads Pull.schedule."""
+    usual_loss: _builtins.float
+    """Quarantine.usual_loss of the newest notice, so that a new leader keeps the quarantine."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -548,12 +551,15 @@ class ReportHello(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         reports_preparing: _builtins.bool = ...,
         reads_pull_schedule: _builtins.bool = ...,
+        usual_loss: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss", "clock", b"clock", "incarnation", b"incarnation", "usual_loss", b"usual_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reads_pull_schedule", b"reads_pull_schedule", "reports_preparing", b"reports_preparing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss", "clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reads_pull_schedule", b"reads_pull_schedule", "reports_preparing", b"reports_preparing", "usual_loss", b"usual_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__usual_loss: _TypeAlias = _typing.Literal["usual_loss"]  # noqa: Y015
+    _WhichOneofArgType__usual_loss: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__usual_loss) -> _WhichOneofReturnType__usual_loss | None: ...
 
 Global___ReportHello: _TypeAlias = ReportHello  # noqa: Y015
 
@@ -951,21 +957,27 @@ class Quarantine(_message.Message):
 
     REASON_FIELD_NUMBER: _builtins.int
     SECONDS_FIELD_NUMBER: _builtins.int
+    USUAL_LOSS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     """Why; empty if the quarantine is over."""
     seconds: _builtins.float
     """For how long; 0 with a reason means until its loss recovers."""
+    usual_loss: _builtins.float
+    """The loss from which the learner diverged, if that is the reason."""
     def __init__(
         self,
         *,
         reason: _builtins.str = ...,
         seconds: _builtins.float = ...,
+        usual_loss: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss", "usual_loss", b"usual_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "seconds", b"seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss", "reason", b"reason", "seconds", b"seconds", "usual_loss", b"usual_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__usual_loss: _TypeAlias = _typing.Literal["usual_loss"]  # noqa: Y015
+    _WhichOneofArgType__usual_loss: _TypeAlias = _typing.Literal["_usual_loss", b"_usual_loss"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__usual_loss) -> _WhichOneofReturnType__usual_loss | None: ...
 
 Global___Quarantine: _TypeAlias = Quarantine  # noqa: Y015
 

@@ -252,10 +252,10 @@ class FakeLearner:
 
     # -- reports ---------------------------------------------------------------------------------
 
-    async def open(self, *, read: bool = True) -> None:
-        """Opens a report stream."""
+    async def open(self, *, read: bool = True, **fields) -> None:
+        """Opens a report stream, with further fields in its hello."""
         self.call = self.fleet.stub.Report()
-        hello = pb.ReportHello(learner_id=self.learner_id, incarnation=self.incarnation)
+        hello = pb.ReportHello(learner_id=self.learner_id, incarnation=self.incarnation, **fields)
         await self.call.write(pb.ReportRequest(hello=hello))
         if read:
             self._reader = asyncio.ensure_future(self._read(self.call, self.received))

@@ -14,7 +14,13 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
-from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import (
+    PATIENCE_S,
+    FakeLearner,
+    make_settings,
+    serving,
+    until,
+)
 
 pytestmark = pytest.mark.asyncio
 
@@ -66,6 +72,24 @@ async def test_diverged_learner_is_quarantined_through_a_restart_until_it_recove
         assert not (await bad.expect("quarantine")).reason
         assert taking_part(fleet) == ["bad", "good"]
         assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", True)]
+
+
+async def test_new_leader_keeps_the_quarantine_of_a_diverged_learner():
+    settings = make_settings(num_learners=2, quorum=1)
+    async with serving(settings=settings) as fleet:
+        _, bad = await diverge(fleet)
+        usual = (await bad.expect("quarantine")).usual_loss
+    assert usual == 2.4
+    async with serving(settings=settings) as fleet:
+        (good,) = await fleet.seeded("good")
+        bad = FakeLearner(fleet, "bad")
+        await bad.join()
+        await bad.open(usual_loss=usual)
+        await report_losses(fleet, {good: 2.4, bad: 41.0}, 80)
+        assert taking_part(fleet) == ["good"]
+        assert (await bad.expect("quarantine")).usual_loss == usual
+        await report_losses(fleet, {good: 2.4, bad: 2.4}, 40)
+        assert taking_part(fleet) == ["bad", "good"]
 
 
 async def test_diverged_learner_is_merged_while_the_quorum_needs_it():
