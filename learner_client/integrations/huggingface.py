@@ -10,10 +10,12 @@ from typing import Any
 
 from accelerate.utils import parse_flag_from_env
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_utils import has_length
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.loading import ShardedStream
+from learner_client.integrations.position import continuing
 from learner_client.integrations.schedule import can_follow, span_of
 
 _LOG = logging.getLogger(__name__)
@@ -70,6 +72,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "Trainers with the same data and seed train on the same batches; give each "
                 "learner a ShardedStream, data of its own, or its own data_seed"
             )
+        if not (is_resumed or args.ignore_data_skip):
+            self._continue_data(kwargs["train_dataloader"], args)
         self._limit_run(state.max_steps)
         if can_follow(scheduler := kwargs["lr_scheduler"]):
             span = span_of(scheduler, state.max_steps)
@@ -117,6 +121,15 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         with self._joined:
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
+
+    def _continue_data(self, loader: Any, args: TrainingArguments) -> None:
+        position = continuing(
+            getattr(loader, "base_dataloader", loader),  # Accelerate wraps the loader.
+            self.learner.local_step,
+            batches_per_step=args.gradient_accumulation_steps,
+            batches_per_epoch=len(loader) if has_length(loader) else None,
+        )
+        self._joined.enter_context(position)
 
 
 def _shards_parameters(args: TrainingArguments) -> bool:

@@ -18,6 +18,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from decoupled_diloco.errors import EXIT_DRAINED, Reason, UsageError
 from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.position import continuing
 from learner_client.integrations.schedule import can_follow, span_of
 
 
@@ -73,7 +74,10 @@ class DilocoCallback(LearnerCallback, Callback):
         self._join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Takes control of the schedulers, which Lightning has restored by this point."""
+        """Continues the data, and takes control of the schedulers that Lightning has restored."""
+        is_new = trainer.ckpt_path is None and not trainer.global_step
+        if is_new and self.learner.settings.data_mode == "shards":
+            self._continue_data(trainer)
         accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
         has_limit = 0 <= limit < math.inf
         if has_limit:
@@ -145,6 +149,19 @@ class DilocoCallback(LearnerCallback, Callback):
             if isinstance(self._learner, Island):  # All ranks are between batches, and can save.
                 self._learner.close("SIGTERM")
         self.__exit__(type(exception), exception, exception.__traceback__)
+
+    def _continue_data(self, trainer: Trainer) -> None:
+        is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
+        position = continuing(
+            trainer.train_dataloader,
+            self.learner.local_step,
+            batches_per_step=trainer.accumulate_grad_batches,
+            batches_per_epoch=None if is_reloaded else trainer.num_training_batches,
+        )
+        if self._joined.enter_context(position):
+            # Lightning starts the first epoch's iterator before any hook can see the loader.
+            fetcher: Any = trainer.fit_loop._data_fetcher
+            iter(fetcher)
 
     def _begin_step(self, trainer: Trainer) -> None:
         self._began_at: int = trainer.global_step
