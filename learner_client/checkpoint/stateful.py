@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -18,6 +19,8 @@ from learner_client.data.position import DataPosition
 from learner_client.model.subclasses import plain_copy
 
 _GROUPS: Final = "optimizer groups"
+_RATE_TOLERANCE: Final = 0.05
+"""A learning rate that goes back by less than this share is not worth a warning."""
 
 
 @runtime_checkable
@@ -36,6 +39,7 @@ class StatefulObjects:
 
     Attributes:
         problems: one sentence for each failure so far.
+        rates: notices a learning-rate schedule that was not restored.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` unless ``given`` maps names to `Stateful` objects.
@@ -54,9 +58,11 @@ class StatefulObjects:
                 'in stateful={"scaler": scaler}',
             )
         self._position = position
+        self.rates = RateCheck(optimizers)
         self._objects: dict[str, Stateful] = {
             "data position": position,
             _GROUPS: _GroupValues(optimizers),
+            "learning rates": self.rates,
             **given,
         }
         self.problems: set[str] = set()
@@ -139,6 +145,49 @@ class _GroupValues:
             for i, optimizer in enumerate(self._optimizers)
             for j, group in enumerate(getattr(optimizer, "param_groups", ()))
         }
+
+
+class RateCheck:
+    """Notices a learning-rate schedule that began again at a restart.
+
+    An optimizer does not know its schedulers, and a script may compute the rate itself. So this
+    compares a process's first rates with the first and last of the one that wrote the checkpoint.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+        self._first: list[float] | None = None
+        self._saved: Mapping[str, Any] = {}
+
+    def after_step(self) -> str | None:
+        """Returns a warning if this was the first step and the schedule has begun again."""
+        if self._first is not None:
+            return None
+        self._first = self._rates()
+        if self._first != self._saved.get("first"):
+            return None
+        for first, last in zip(self._first, self._saved["last"], strict=False):
+            if not math.isclose(first, last, rel_tol=_RATE_TOLERANCE):
+                return (
+                    f"the learning rate was {last:.3g} before the restart and has begun again at "
+                    f'{first:.3g}; pass stateful={{"scheduler": scheduler}} to the learner, or '
+                    "compute the rate from learner.global_step"
+                )
+        return None
+
+    def state_dict(self) -> dict[str, list[float] | None]:
+        """Returns each group's rate at this process's first step, and now."""
+        return {"first": self._first, "last": self._rates()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Keeps the rates for comparison, and does not change the optimizer."""
+        self._saved = state
+
+    def _rates(self) -> list[float]:
+        groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
+        rates = (group.get("lr") for group in groups)
+        numbers = (x.tolist() if isinstance(x, torch.Tensor) else x for x in rates)
+        return [float(x) for x in numbers if isinstance(x, int | float)]
 
 
 def _is_weight(owner: Stateful, key: str, tensor: torch.Tensor) -> bool:

@@ -168,6 +168,8 @@ class StateKeeper:
     def after_step(self) -> None:
         """Copies the state if a checkpoint is due. It never waits for the storage."""
         self._last_step = self._exchange.core.counters.totals.num_steps
+        if self._state is not None and (warning := self._state.objects.rates.after_step()):
+            self._exchange.warn(Reason.FRESH_STATE, warning)
         if self._checkpoints is not None:
             self._checkpoints.save_if_due()
 
