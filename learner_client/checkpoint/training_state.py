@@ -42,6 +42,11 @@ OBJECT_MARK: Final = "@"
 COPY_MARK: Final = "#"
 """Follows a parameter's name in the name of a copy of its weights."""
 
+_FORMAT_PREFIX: Final = "checkpoint format "
+_FORMAT_KEY: Final = f"{_FORMAT_PREFIX}2, which needs release 0.3.0 or later"
+"""Marks a state with ``extra``. Earlier releases check no version, but their error quotes the first
+unknown key in alphabetical order, which is this one."""
+
 _DIGEST: Final = "sha256"
 _HEADER_BYTES: Final = 1024
 """The metadata lies within this many bytes of a file's start."""
@@ -133,15 +138,24 @@ class TrainingState:
         }
         values = (self.model, self.inner, self.learner, self.rng, data, self.extra)
         parts = zip(_PARTS, values, strict=True)
-        return {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
+        flat = {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
+        if self.extra:
+            flat[_FORMAT_KEY] = torch.tensor([2], device="cpu")
+        return flat
 
 
 def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
     """Decodes and validates the result of ``TrainingState.to_dict``.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` if it is not such a state.
+        UsageError: ``CONFIG_INVALID`` if it is not such a state, or has a later format.
     """
+    state = {key: value for key, value in state.items() if key != _FORMAT_KEY}
+    if later := [key for key in state if key.startswith(_FORMAT_PREFIX)]:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"the training state has {later[0]}; start without it, or upgrade this learner",
+        )
     parts: dict[str, Tensors] = {part: {} for part in _PARTS}
     for full, value in state.items():
         part, _, name = full.partition(".")

@@ -1,0 +1,64 @@
+"""Learner checkpoints of format 2 open with the values that record_checkpoints.py wrote."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tarfile
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from learner_client import UsageError, load_training_state
+from learner_client.checkpoint.training_state import training_state_from
+from tests.compatibility.record_checkpoints import CHECKPOINTS
+from tests.compatibility.versions import recorded
+from tests.support.learner import island_cases as cases
+
+LOAD = """
+import pathlib
+from learner_client import UsageError, load_training_state
+for path in pathlib.Path().glob("*/local.safetensors*"):
+    try:
+        load_training_state(path)
+    except UsageError as error:
+        print(error)
+"""
+
+
+@pytest.fixture
+def files(tmp_path):
+    with tarfile.open(CHECKPOINTS / "files.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize("writer", ["plain", "fsdp"])
+def test_weights_moments_objects_and_data_position_are_restored(files, writer):
+    restored = cases.restart("plain", str(files / writer), 0)
+    assert restored == json.loads((files / "readings.json").read_text())[writer]
+    assert restored["position"] == [3, 3]
+
+
+def test_a_later_format_is_refused_by_name(files):
+    tensors = load_file(files / "plain/local.safetensors")
+    with pytest.raises(UsageError, match=r"has checkpoint format 3; .* upgrade"):
+        training_state_from(
+            {"a.part": torch.ones(1), "checkpoint format 3": torch.ones(1)} | tensors
+        )
+
+
+def test_a_state_without_further_objects_keeps_the_released_format(release):
+    path = recorded(release) / "finished/checkpoints/learner-0.safetensors"
+    assert load_training_state(path).to_dict().keys() == load_file(path).keys()
+
+
+@pytest.mark.integration
+def test_a_release_refuses_every_file_and_names_the_format(files, sources):
+    cases.restart("plain", str(files / "today"), 1)
+    environment = sources["released"].environment()
+    said = subprocess.check_output([sys.executable, "-c", LOAD], cwd=files, env=environment)
+    assert said.count(b"checkpoint format 2, which needs release 0.3.0 or later") == 6
