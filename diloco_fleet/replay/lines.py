@@ -87,7 +87,7 @@ def _entry(entry: TraceEntry) -> str:
         origin = {
             "params": "the published parameters",
             "peer": f"the inner state of {begin.donor_id} at its step {begin.donor_step}",
-            "checkpoint": f"the state saved at step {saved_trace(begin).local_step}",
+            "checkpoint": f"the state saved at step {saved_trace(begin.saved).local_step}",
         }
         return f"begins with {origin[recovery_mode(begin)]}"
     text = MessageToString(entry, as_one_line=True)

@@ -169,7 +169,7 @@ def _push_of(round_: TapeRound, item: TapeContribution) -> Copy:
 
 def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
     if begin.HasField("saved"):
-        saved = saved_trace(begin)
+        saved = saved_trace(begin.saved)
         number = saved.first + len(saved.entries)
         return Copy(
             ProcessId(process_id.learner_id, saved.process), Kind.WHOLE, saved.local_step, number

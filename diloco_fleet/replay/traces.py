@@ -33,10 +33,10 @@ class Known:
     local_step: int = 0
 
 
-def saved_trace(begin: Begin) -> Trace:
+def saved_trace(saved: bytes) -> Trace:
     """Returns the trace in a saved state, or an empty one (process 0) if it is unreadable."""
     try:
-        return Trace.FromString(begin.saved)
+        return Trace.FromString(saved)
     except DecodeError:
         return Trace()
 
@@ -54,8 +54,11 @@ def put_together(stretches: list[tuple[str, Trace]]) -> dict[ProcessId, Known]:
     while waiting:
         learner_id, trace = waiting.pop()
         found.append((ProcessId(learner_id, trace.process), trace))
-        if trace.entries and trace.entries[0].begin.saved:
-            waiting.append((learner_id, saved_trace(trace.entries[0].begin)))
+        begin = trace.entries[0].begin if trace.entries else Begin()
+        if begin.saved:
+            waiting.append((learner_id, saved_trace(begin.saved)))
+        if begin.donor_trace:
+            waiting.append((begin.donor_id, saved_trace(begin.donor_trace)))
     traces: dict[ProcessId, Known] = {}
     for process_id, trace in sorted(found, key=lambda x: x[1].first):
         known = traces.setdefault(process_id, Known())

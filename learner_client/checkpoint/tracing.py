@@ -68,7 +68,10 @@ class Tracer:
         """Records that the inner state came from a checkpoint with this result of `saved`."""
         trace = pb.Trace.FromString(saved)
         self._begin = pb.Begin(
-            donor_id=learner_id, donor_process=trace.process, donor_step=trace.local_step
+            donor_id=learner_id,
+            donor_process=trace.process,
+            donor_step=trace.local_step,
+            donor_trace=saved,
         )
 
     def begin(self, saved: bytes | None) -> None:

@@ -168,6 +168,7 @@ class Begin(_message.Message):
     DONOR_PROCESS_FIELD_NUMBER: _builtins.int
     DONOR_STEP_FIELD_NUMBER: _builtins.int
     SAVED_FIELD_NUMBER: _builtins.int
+    DONOR_TRACE_FIELD_NUMBER: _builtins.int
     donor_id: _builtins.str
     """Learner whose inner state it has."""
     donor_process: _builtins.int
@@ -177,6 +178,10 @@ class Begin(_message.Message):
     saved: _builtins.bytes
     """Set if the process resumes from a checkpoint or snapshot: the serialized Trace of the process
     that saved it, up to the save. Empty if the saved state has no trace.
+    """
+    donor_trace: _builtins.bytes
+    """Set if the inner state came from the donor's checkpoint: the serialized Trace in it. The donor
+    may have stopped before those entries reached the tape.
     """
     @_builtins.property
     def platform(self) -> Global___Platform:
@@ -190,10 +195,11 @@ class Begin(_message.Message):
         donor_process: _builtins.int = ...,
         donor_step: _builtins.int = ...,
         saved: _builtins.bytes | None = ...,
+        donor_trace: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_saved", b"_saved", "platform", b"platform", "saved", b"saved"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved", b"_saved", "donor_id", b"donor_id", "donor_process", b"donor_process", "donor_step", b"donor_step", "platform", b"platform", "saved", b"saved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_saved", b"_saved", "donor_id", b"donor_id", "donor_process", b"donor_process", "donor_step", b"donor_step", "donor_trace", b"donor_trace", "platform", b"platform", "saved", b"saved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__saved: _TypeAlias = _typing.Literal["saved"]  # noqa: Y015
     _WhichOneofArgType__saved: _TypeAlias = _typing.Literal["_saved", b"_saved"]  # noqa: Y015

@@ -39,6 +39,7 @@ from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.runner import InlineRunner
+from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.frames import PREAMBLE, Framer
@@ -89,15 +90,17 @@ class Bench:
         made = await assemble(settings, outside, max_staged_bytes=1 << 24)
         self.engine, self.session = made.engine, made.engine.deps.tape
         self.service = SynchronizerService(made.engine, made.joins)
+        self.admin = AdminService(made.engine, made.joins)
         self.stack.callback(self.session.close)
         for seed, name in enumerate("abc"):
             await self.join(name, seed)
 
-    async def join(self, name, seed, saved=None):
+    async def join(self, name, seed, saved=None, **options):
         toy = self.toys.setdefault(name, Toy())
         self.learners[name] = learner = Learner(
-            toy.model, learner_id=name, transport=lambda: InMemoryTransport(self.service),
-            runtime=Runtime.scripted(seed),
+            toy.model, learner_id=name,
+            transport=lambda: InMemoryTransport(self.service, self.admin),
+            runtime=Runtime.scripted(seed), **options,
         )  # fmt: skip
         if saved:
             learner.load_state_dict(saved)
@@ -194,6 +197,59 @@ def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):
     assert (stats.notes["rollback"], stats.recoveries) == (1, {"params": 3, "checkpoint": 1})
     assert any(x.entry.discard for x in script_of(tape).actions if isinstance(x, Follow))
     assert any(entry.renumber for x in tape for entry in x.trace.trace.entries)
+
+
+@pytest.mark.parametrize(
+    ("name", "peers", "donor"),
+    [("c", "", ""), ("c", "b", "b"), ("b", "", "c")],
+    ids=["own checkpoint", "checkpoint and then peer", "borrowed checkpoint"],
+)
+def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, donor):
+    async def start(bench, name, seed, **options):
+        toy = bench.toys[name] = Toy()
+        joining = asyncio.ensure_future(
+            bench.join(name, seed, inner_state=toy.inner_state, **options)
+        )
+        async with asyncio.timeout(60):
+            while not joining.done():
+                await bench.run(1, "a" + peers.replace(name, ""))
+        await joining
+
+    async def record():
+        async with bench_in(tmp_path / "tape") as bench:
+            await bench.run(4)
+            for each in "bc":
+                await bench.learners[each].aclose()
+            if peers:
+                await start(bench, "b", 4)
+            await start(bench, "c", 5, checkpoints=tmp_path / "kept")
+            await bench.run(8, "ac" + peers)
+            # As in an outage, only the checkpoint records the last steps.
+            bench.learners["c"].trace.to_send = lambda: None
+            for _ in range(3):
+                last = bench.learners["c"]
+                last.step(num_tokens=bench.toys["c"].step(last.global_step))
+            await last.aclose()
+            await bench.run(12, "a" + peers)
+            await start(bench, name, 6, checkpoints=tmp_path / "kept")
+            await bench.run(8, ["a", name, *peers])
+            await bench.run(3, "")
+        process = ProcessId(name, bench.learners[name].trace.process)
+        return process, hash_of(x.digest for x in bench.engine.updates.versions())
+
+    process, published = asyncio.run(record())
+    tape = Tape(tmp_path / "tape")
+    followed = (x for x in script_of(tape).actions if isinstance(x, Follow))
+    begin = next(x.entry.begin for x in followed if x.process_id == process)
+    assert (begin.donor_id, begin.HasField("saved")) == (donor, not donor)
+    assert replay(tape, Toy).hash == published
+    if donor == "c":
+        records = list(tape)
+        for entry in (x for each in records for x in each.trace.trace.entries):
+            if entry.HasField("begin"):
+                entry.begin.ClearField("donor_trace")
+        with pytest.raises(DilocoError, match=r"the trace of c .* ends at local step"):
+            script_of(records)
 
 
 def test_error_feedback_is_replayed_across_a_rollback(tmp_path):
