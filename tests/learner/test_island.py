@@ -17,6 +17,7 @@ from tests.support.learner.island_ranks import Job
 from tests.support.learner.published_kit import synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
+from tests.support.synchronizer.fake_learner import until
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120
@@ -263,6 +264,20 @@ def test_every_rank_takes_the_buffers_of_the_run(job, kind):
     with synchronizer() as fleet, Learner(model, learner_id="seeder", address=fleet.address):
         found = agreed(job.run(cases.join_with_buffers, kind, fleet.address))
     assert found == [model[1].running_mean.tolist(), 1]
+
+
+def test_weights_loaded_after_joining_are_undone_and_reported_to_the_leader(job):
+    with synchronizer(quorum=2) as fleet:  # Nothing is merged, so the seed stays published.
+        job.run(cases.enter, "fsdp", {"address": fleet.address})
+        published = agreed(job.run(cases.parameters))
+        job.run(cases.step)
+        job.run(cases.load_other_weights)
+        job.run(cases.step)
+        assert agreed(job.run(cases.parameters)) == published
+        fleet.wait(until(fleet.engine.deps.warnings.to_messages))
+        [warning] = fleet.wait(fleet.status()).warnings
+        job.run(cases.leave)
+    assert (warning.reason, warning.subject) == ("WEIGHTS_REPLACED", "island")
 
 
 def test_the_state_of_a_zero_redundancy_optimizer_reaches_the_ranks_that_own_it(job):

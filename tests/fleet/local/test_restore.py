@@ -84,7 +84,8 @@ def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
     said: list[str] = []
     resume_from(files, RUN, "latest", said.append)
     assert "6 newer rounds are discarded" in said[0]
-    assert said[1].startswith("b: its checkpoint ")
+    assert said[1].startswith("b: its checkpoint is not at ")
+    assert said[1].endswith("only if its script keeps snapshots in a folder of its own")
     assert len(said) == 2
     for index in (0, 1) if standby else (0,):
         store = open_store(files, index)

@@ -128,6 +128,10 @@ def spoil() -> None:
     train(now.model, now.optimizer)
 
 
+def load_other_weights() -> None:
+    now.model.load_state_dict({k: x + 5 for k, x in now.model.state_dict().items()})
+
+
 def evaluate() -> list:
     with torch.no_grad():
         return now.model(TOKENS).tolist()

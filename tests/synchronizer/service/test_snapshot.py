@@ -155,6 +155,28 @@ async def test_learner_without_a_checkpoint_is_not_awaited() -> None:
         }
 
 
+async def test_leader_warns_of_a_failed_checkpoint_until_a_snapshot_has_it() -> None:
+    async with serving(settings=make_settings(num_learners=3, quorum=3, grace=False)) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        c = await fleet.learner("c", records_parts=False)
+        name, cut = await begin(fleet, a, b, c)
+        await b.send_report(part_missing=pb.PartMissing(global_step=cut, reason="DISK_FULL"))
+        await returns(a, cut)
+        await over(fleet)
+        [warning] = (await fleet.status()).warnings
+        assert (warning.reason, warning.resolved) == ("CHECKPOINT_FAILED", False)
+        assert warning.message.startswith(f"snapshot {name} holds the model")
+        assert warning.message.endswith("logs: b (DISK_FULL)"), "c never writes checkpoints"
+
+        second = asked(fleet, "two")
+        await until(lambda: fleet.engine.core.snapshots.wanted)
+        await asyncio.gather(a.turn(), b.turn(), c.turn())
+        for learner in (a, b):
+            await returns(learner, SnapshotName.parse((await second).snapshot_id).global_step)
+        await over(fleet)
+        assert [x.resolved for x in (await fleet.status()).warnings] == [True]
+
+
 class FullStore(MemoryStore):
     """A store whose chosen operations fail with a full disk."""
 
