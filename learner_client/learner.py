@@ -56,8 +56,8 @@ from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_optio
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.checkpointer import Checkpointer, Storage
 from learner_client.sync.inner_work import InnerWork
-from learner_client.sync.keeper import StateKeeper, Storage
 from learner_client.sync.link import Identity
 from learner_client.sync.local import LocalRun, local_settings
 from learner_client.sync.worker import Worker
@@ -147,7 +147,7 @@ class Learner(Batching):
         UsageError: the model or the arguments are invalid.
     """
 
-    _keeper: StateKeeper
+    _checkpointer: Checkpointer
     _capture: Callable[[], TrainingState]
     _search: LeaderSearch | None = None
     _worker: Worker | LocalRun | None = None
@@ -282,7 +282,7 @@ class Learner(Batching):
         self._inner.serve(self._exchange.core)
         self._buffers.after_step(is_finished=self.finished)
         self._schedule.follow(self.global_step)
-        self._keeper.after_step()
+        self._checkpointer.after_step()
         now = time.perf_counter()
         loop_s, self._stepped_at = now - self._stepped_at, now
         self._exchange.report(
@@ -452,7 +452,7 @@ class Learner(Batching):
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
             )
-        self._keeper.saved = saved = saved_state_from(state)
+        self._checkpointer.saved = saved = saved_state_from(state)
         self._exchange.fresh_at = saved.fresh_at
         self.assume_restored()
 
@@ -529,18 +529,18 @@ class Learner(Batching):
         with self._resources, self.paused():
             self._hooks.remove()
             self._buffers.before_leaving()
-            self._keeper.save_at_stop(
+            self._checkpointer.save_at_stop(
                 lambda: self._model is not None and self._model.replacement.have_changed()
             )
             self._leave(reason, timeout_s)
-            self._keeper.close()
+            self._checkpointer.close()
 
     def _on_exit(self, kind: type[BaseException] | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
         if kind is None:
             return "done"
         if issubclass(kind, Exception):
-            self._keeper.skip_last_checkpoint()
+            self._checkpointer.skip_last_checkpoint()
         return f"the training loop raised {kind.__name__}"
 
     def _leave(self, reason: str, timeout_s: float) -> None:
@@ -612,8 +612,10 @@ class Learner(Batching):
     def _new_worker(self) -> Worker | LocalRun:
         frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._local_settings) is not None:
-            self._keeper.restore(RunFacts())
-            return LocalRun(self._exchange, self._parameters, settings, self._keeper.saved, frozen)
+            self._checkpointer.restore(RunFacts())
+            return LocalRun(
+                self._exchange, self._parameters, settings, self._checkpointer.saved, frozen
+            )
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
         return Worker(
@@ -622,17 +624,17 @@ class Learner(Batching):
             identity=dataclasses.replace(self._identity, frozen=frozen),
             search=self._search,
             runtime=self._runtime,
-            keeper=self._keeper,
+            checkpointer=self._checkpointer,
             inner=self._inner,
             buffers=self._buffers,
         )
 
     def _begin(self, buffers: dict[str, torch.Tensor]) -> None:
-        saved = self._keeper.saved
+        saved = self._checkpointer.saved
         self._boundary.begin(saved, self.settings)
         # A restored learner's own buffers match its local progress, which it keeps.
         self._buffers.begin(buffers if saved is None or self.finished else {})
-        self._keeper.begin(self._monitor.journal, is_finished=self.finished)
+        self._checkpointer.begin(self._monitor.journal, is_finished=self.finished)
         if saved is not None:
             saved.published.clear()  # else they outlive the updates that replace them
             self._wake()
@@ -749,7 +751,7 @@ class Learner(Batching):
         if not isinstance(snapshots, SnapshotDirectory):
             snapshots = SnapshotDirectory(snapshots) if snapshots else None
         self._exchange.snapshots = exchange = SnapshotExchange(snapshots)
-        self._keeper = keeper = StateKeeper(
+        self._checkpointer = checkpointer = Checkpointer(
             self._identity.learner_id,
             exchange=self._exchange,
             inner=self._inner,
@@ -763,9 +765,11 @@ class Learner(Batching):
             ),
             saved_state=self._boundary.saved_state,
         )
-        self._has_checkpoints = keeper.is_active
+        self._has_checkpoints = checkpointer.is_active
         self._capture = exchange.tracked(
-            keeper.capture_for_snapshot if training_state is None else lambda: training_state(self)
+            checkpointer.capture_for_snapshot
+            if training_state is None
+            else lambda: training_state(self)
         )
 
     def _set_up_model(

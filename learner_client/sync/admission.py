@@ -152,7 +152,12 @@ class Admission:
 
 async def fetch_facts(transport: Transport) -> RunFacts:
     """Asks which checkpoints belong to the run. Raises as ``fetch_run``."""
-    run = await fetch_run(transport)
+    try:
+        run = await fetch_run(transport)
+    except DilocoError as error:
+        if error.reason is not Reason.UNIMPLEMENTED:
+            raise
+        return RunFacts()  # A custom transport or a proxy need not carry the admin service.
     return RunFacts(
         origin=_origin_from(run.origin) if run.HasField("origin") else None,
         fingerprint=run.layout_fingerprint,

@@ -31,8 +31,8 @@ from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.checkpointer import Checkpointer
 from learner_client.sync.inner_work import InnerWork
-from learner_client.sync.keeper import StateKeeper
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.pusher import Pusher
@@ -59,7 +59,7 @@ class Worker:
         identity: the learner's identity.
         search: finds the leader.
         runtime: clock, random generator and threading.
-        keeper: has the state to resume from, or finds it.
+        checkpointer: has the state to resume from, or finds it.
         inner: recovers inner state from peers and donates it to them.
         buffers: shares the model's persistent buffers; none are shared without it.
     """
@@ -72,7 +72,7 @@ class Worker:
         identity: Identity,
         search: LeaderSearch,
         runtime: Runtime | None = None,
-        keeper: StateKeeper,
+        checkpointer: Checkpointer,
         inner: InnerWork,
         buffers: BufferSync | None = None,
     ) -> None:
@@ -81,7 +81,7 @@ class Worker:
         self._identity = identity
         self._search = search
         self._runtime = runtime or Runtime()
-        self._keeper = keeper
+        self._checkpointer = checkpointer
         self._inner = inner
         self._buffers = buffers or BufferSync(identity.learner_id, None, exchange)
         self._backoff = Backoff()
@@ -185,7 +185,7 @@ class Worker:
     async def _serve(self, link: LearnerLink) -> None:
         """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
         try:
-            if self._keeper.is_active:
+            if self._checkpointer.is_active:
                 await self._restore(link)
             await self._stay_connected(link)
         except DilocoError as error:
@@ -205,7 +205,7 @@ class Worker:
                 facts = await fetch_facts(link.transport)
                 now = self._runtime.clock()
                 began = now if began is None else began
-                restore = partial(self._keeper.restore, facts, waited_s=now - began)
+                restore = partial(self._checkpointer.restore, facts, waited_s=now - began)
                 return await self._runtime.offload(restore)
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
@@ -224,7 +224,7 @@ class Worker:
         only when the synchronizer requires it, so it cannot take its id back from a process that
         fenced it. If the leader has changed, it switches to the new one first.
         """
-        saved = self._keeper.saved
+        saved = self._checkpointer.saved
         watcher = Watcher(link, {} if saved is None else saved.published)
         pusher = Pusher(link, self._fail_session, self._notify)
         search, admission = self._search, Admission(link, self._search, saved)

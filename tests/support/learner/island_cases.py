@@ -390,5 +390,5 @@ def restart_with_full_disk(rank: int, *arguments) -> dict:
 
 
 def restart_without_last_checkpoint(*arguments) -> dict:
-    with mock.patch("learner_client.sync.keeper.StateKeeper.save_at_stop"):
+    with mock.patch("learner_client.sync.checkpointer.Checkpointer.save_at_stop"):
         return restart(*arguments)

@@ -44,7 +44,7 @@ class Storage:
                 objects.require_backend(location)
 
 
-class StateKeeper:
+class Checkpointer:
     """Restores a checkpoint before the join, writes new ones, and reports a start without state.
 
     Args:
