@@ -237,7 +237,9 @@ def a_volume_is_lost_while_the_run_is_seeded(seed):
 
 def a_command_of_an_ended_stream_arrives_late(seed):
     """Its round was merged again from other pushes meanwhile, and must not be overwritten."""
-    with sharded_fleet(seed, 1, merge="average") as fleet:
+    # A checkpoint of that round would hide the damage to its log entry.
+    no_checkpoints = mock.patch("diloco_fleet.simulation.shard.CHECKPOINT_EVERY", (1000,))
+    with no_checkpoints, sharded_fleet(seed, 1, merge="average") as fleet:
         (leader,) = fleet.until_healthy()
 
         def delay_prepare(*_):

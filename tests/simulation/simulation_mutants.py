@@ -359,7 +359,9 @@ SHARD_MUTANTS = (
            "                self._store.discard(file._replace(is_entry=True))\n", ""),
     Mutant("a_replaced_control_stream_goes_on", SESSION,
            '        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))\n', "",
-           also=((SESSION, "            task.cancel()\n", "            pass\n"),)),
+           also=((SESSION, "            task.cancel()\n", "            pass\n"),
+                 (f"{SHARDS}.rounds",
+                  "global_step and self._ranges.precedes(fragment, position)", "global_step"))),
     Mutant("a_learner_applies_ranges_of_two_versions", RANGES,
            "        if result not in results:\n",
            "        if result not in results and self.version(fragment) != _NOT_LOADED:\n"
