@@ -146,14 +146,6 @@ class HFTokenizer:
         self._config = _read_config(companions)
         self._end_of_text = self._find_end_of_text()
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Leaves out the library's object, which a worker process builds for itself."""
-        return {**vars(self), "_tokenizer": None}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        self._tokenizer = _parse(Path(TOKENIZER_FILE), self._content.removeprefix(codecs.BOM_UTF8))
-
     def _find_end_of_text(self) -> int | None:
         named = self._config.get("eos_token")
         for token in (named.get("content") if isinstance(named, dict) else named, *_END_OF_TEXT):

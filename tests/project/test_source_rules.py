@@ -14,18 +14,16 @@ from decoupled_diloco.errors import CATALOGUE, Reason
 from tests.support.parsing import parsed
 
 ROOT = Path(__file__).resolve().parents[2]
-SHIPPED = (
-    "protos",
-    "synchronizer_server",
-    "learner_client",
-    "diloco_fleet",
-    "benchmarks",
-    "scripts",
-    "examples",
-)
+PACKAGES = ("protos", "synchronizer_server", "learner_client", "diloco_fleet")
+SHIPPED = (*PACKAGES, "benchmarks", "scripts", "examples")
 MAX_FUNCTION_LINES = 60
 UNSAFE_MODULES = {"pickle", "_pickle", "cloudpickle", "dill", "shelve", "marshal", "joblib"}
 UNSAFE_CALLS = {"torch.load", "torch.save", "torch.jit.load", "yaml.load", "eval", "exec"}
+POOLS = {"ProcessPoolExecutor", "InterpreterPoolExecutor", "Pool", "process_map"}
+PICKLING_IN_MULTIPROCESSING = {
+    *("Process", "spawn", "start_processes", "get_context", "Manager"),
+    *("Queue", "SimpleQueue", "JoinableQueue", "recv"),
+}
 
 
 def files(*folders: str) -> list[Path]:
@@ -63,6 +61,20 @@ def unsafe(text: str) -> Iterator[str]:
                     yield "allow_pickle"
 
 
+def process_pools(text: str) -> list[str]:
+    """Finds process pools, and the other parts of multiprocessing that load pickles."""
+    names = set()
+    for node in ast.walk(parsed(text)):
+        if isinstance(node, ast.alias):
+            names.update(node.name.split("."))
+        elif isinstance(node, ast.ImportFrom):
+            names.update((node.module or "").split("."))
+        elif isinstance(node, ast.Attribute):
+            names.add(node.attr)
+    banned = POOLS | PICKLING_IN_MULTIPROCESSING if "multiprocessing" in names else POOLS
+    return sorted(names & banned)
+
+
 def offenders(check, paths: list[Path]) -> str:
     return "\n".join(
         f"{path.relative_to(ROOT)}: {what}" for path in paths for what in check(path.read_text())
@@ -97,6 +109,26 @@ def test_nothing_loads_a_pickle_or_runs_data():
 )
 def test_unsafe_source_is_caught(text):
     assert list(unsafe(text))
+
+
+def test_no_package_exchanges_pickles_with_its_processes():
+    found = offenders(process_pools, files(*PACKAGES))
+    assert not found, found
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from concurrent.futures import ProcessPoolExecutor as Executor",
+        "import concurrent.futures\nconcurrent.futures.ProcessPoolExecutor()",
+        "from multiprocessing.pool import Pool",
+        "import multiprocessing as mp\nmp.Process(target=f)",
+        "import torch\ntorch.multiprocessing.spawn(f)",
+        "from multiprocessing.connection import Connection\nConnection(3).recv()",
+    ],
+)
+def test_a_process_pool_is_caught(text):
+    assert process_pools(text)
 
 
 def test_every_reason_is_in_the_catalogue_under_its_own_name():

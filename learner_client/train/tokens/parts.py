@@ -62,10 +62,11 @@ class Task:
         """Returns a name that changes with anything that the result depends on."""
         tokenizer = reading.tokenizer and (reading.tokenizer.name, reading.tokenizer.end_of_text)
         files = [
-            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source, x.layout)
-            for x in self.entries
+            (x.file.name, x.file.path, x.file.size, x.file.revision, x.source) for x in self.entries
         ]
-        inputs = ascii((tokenizer, reading.text_field, self.avoids_copy, files))
+        # Equal types can print differently, as "<u2" and "uint16" do.
+        layouts = [(y.dtype.str, y.offset, y.num_tokens) for x in self.entries if (y := x.layout)]
+        inputs = ascii((tokenizer, reading.text_field, self.avoids_copy, files, layouts))
         return hashlib.sha256(inputs.encode()).hexdigest()[:32]
 
 

@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import multiprocessing
 import os
+import queue
 import shutil
-import signal
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import FIRST_EXCEPTION, BrokenExecutor, ProcessPoolExecutor, wait
-from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.files import storage_errors
 from learner_client.train.sources.reading import Reading
+from learner_client.train.sources.streams import OnBytes
+from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer
 from learner_client.train.tokens import parts
 from learner_client.train.tokens.parts import Part, Task, finished_part, run_task
+from learner_client.train.tokens.worker_process import WorkerProcess
 
 OnProgress = Callable[[int, int], None]
 """Receives the stored bytes that were read so far, and the size of all files."""
@@ -28,8 +29,6 @@ OnProgress = Callable[[int, int], None]
 _PROGRESS_EVERY_S: Final = 0.2
 _MAX_PIECES_AT_ONCE: Final = 8
 """A tokenizer needs over 100 MB for each piece."""
-_worker: dict[str, Any] = {}
-"""In a worker process, the arguments that all its tasks share."""
 
 
 def usable_cores() -> int:
@@ -64,16 +63,19 @@ def run_tasks(
     total = sum(x.size for x in tasks)
     before = total - sum(x.size for x in pending)
     cores = usable_cores()
-    num_workers = min(cores, len(pending)) if _is_large(pending) else 1
+    # A worker cannot rebuild a tokenizer of the caller's own class.
+    is_portable = type(reading.tokenizer) in {ByteTokenizer, HFTokenizer, type(None)}
+    num_workers = min(cores, len(pending)) if is_portable and _is_large(pending) else 1
     threads = cores // num_workers
     reading = dataclasses.replace(reading, pieces_at_once=min(threads, _MAX_PIECES_AT_ONCE))
     if num_workers > 1:
-        _run_in_pool(
+        _run_in_workers(
             pending, reading, folder, num_workers, lambda x: on_progress(before + x, total)
         )
     else:
         for task in pending:
-            _run_counted(task, reading, folder, before, lambda x: on_progress(x, total))
+            run = partial(run_task, task, reading, folder)
+            _run_counted(run, task.size, before, lambda x: on_progress(x, total))
             before += task.size
     results = [part for x in tasks if (part := finished_part(x, reading, folder))]
     if len(results) < len(tasks):
@@ -86,72 +88,51 @@ def _is_large(tasks: Sequence[Task]) -> bool:
 
 
 def _run_counted(
-    task: Task, reading: Reading, folder: Path, done: int, report: Callable[[int], None]
+    run: Callable[[OnBytes], None], size: int, done: int, report: Callable[[int], None]
 ) -> None:
-    end = done + task.size
+    end = done + size
 
     def advance(num_bytes: int) -> None:
         nonlocal done
         done = min(done + num_bytes, end)
         report(done)
 
-    run_task(task, reading, folder, advance)
+    run(advance)
     report(end)  # The unused columns of a table are never read.
 
 
-def _run_in_pool(
+def _run_in_workers(
     tasks: Sequence[Task],
     reading: Reading,
     folder: Path,
     num_workers: int,
     report: Callable[[int], None],
 ) -> None:
-    # A fork would inherit the threads of fsspec and of the tokenizer in an unusable state.
-    context = multiprocessing.get_context("spawn")
-    done = context.RawArray("q", len(tasks))
-    lifeline, own_end = context.Pipe(duplex=False)
-    shared = {"reading": reading, "folder": folder, "done": done}
-    arguments = (shared, lifeline, -(-usable_cores() // num_workers))
-    with lifeline, ProcessPoolExecutor(num_workers, context, _start, arguments) as pool, own_end:
-        try:
-            running = {pool.submit(_work, number, task) for number, task in enumerate(tasks)}
-            while running:
-                finished, running = wait(running, _PROGRESS_EVERY_S, FIRST_EXCEPTION)
-                for failure in filter(None, (x.result() for x in finished)):
-                    kind, reason, message = failure
-                    raise kind(reason, message)
-                report(sum(done))
-            pool.shutdown()
-        except BrokenExecutor as error:
-            raise DilocoError(
-                Reason.UNAVAILABLE,
-                "a process that reads the data died, perhaps for lack of memory; prepare again to "
-                "continue, on fewer cores if need be (see taskset)",
-            ) from error
+    if isinstance(reading.tokenizer, HFTokenizer):
+        with storage_errors(folder, "writing"):
+            reading.tokenizer.save(folder)
+    done = [0] * len(tasks)
+    waiting: queue.SimpleQueue[tuple[int, Task]] = queue.SimpleQueue()
+    for numbered in enumerate(tasks):
+        waiting.put(numbered)
 
+    def feed(worker: WorkerProcess) -> None:
+        with suppress(queue.Empty):
+            while True:
+                number, task = waiting.get_nowait()
+                record = partial(done.__setitem__, number)
+                _run_counted(partial(worker.run, task), task.size, 0, record)
 
-def _start(shared: dict[str, Any], lifeline: Connection, num_threads: int) -> None:
-    """Sets up a worker, which exits when the parent closes the lifeline or dies."""
-
-    def follow_parent() -> None:
-        lifeline.poll(None)
-        os._exit(1)
-
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    os.environ.setdefault("RAYON_NUM_THREADS", str(num_threads))
-    threading.Thread(target=follow_parent, daemon=True).start()
-    _worker.update(shared)
-
-
-def _work(number: int, task: Task) -> tuple[type[DilocoError], Reason, str] | None:
-    """Runs a task in a worker. Returns the fields of its error, which cannot itself be sent."""
-
-    def report(num_bytes: int) -> None:
-        _worker["done"][number] = num_bytes
-
-    try:
-        _run_counted(task, _worker["reading"], _worker["folder"], 0, report)
-    except DilocoError as error:
-        kind = UsageError if isinstance(error, UsageError) else DilocoError
-        return kind, error.reason, error.message
-    return None
+    num_threads = math.ceil(usable_cores() / num_workers)
+    # The workers are killed first, which ends the threads, and only then are the pipes closed.
+    with ExitStack() as pipes, ThreadPoolExecutor(num_workers) as threads, ExitStack() as kills:
+        running = set()
+        for _ in range(num_workers):
+            worker = pipes.enter_context(closing(WorkerProcess(reading, folder, num_threads)))
+            kills.callback(worker.kill)
+            running.add(threads.submit(feed, worker))
+        while running:
+            finished, running = wait(running, _PROGRESS_EVERY_S, FIRST_EXCEPTION)
+            for future in finished:
+                future.result()
+            report(sum(done))

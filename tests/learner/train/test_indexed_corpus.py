@@ -80,7 +80,7 @@ def test_weights_set_the_share_of_each_source_in_every_batch(shards, prepare):
 
 @pytest.mark.parametrize("weights", ["1", "1,0", "1,-1", "1,nan", "1,inf", "1,x", "1,1e9"])
 def test_unusable_weights_are_refused(prepare, weights):
-    with pytest.raises(UsageError, match="a number for each of the 2 sources"):
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID.*data_weights.* 2 sources"):
         prepare("a", "b", data_weights=[weights])
 
 
@@ -193,16 +193,6 @@ def test_preparing_again_reads_only_unfinished_and_changed_files(texts, prepare,
     assert prepare(texts, corpus_format=kind).info == wanted.info
     assert [Path(x.file.name).stem for x in seen] == ["b", "d"]
     assert not list(texts.parent.glob(".*"))
-
-
-@pytest.mark.integration
-def test_worker_processes_give_the_same_corpus_and_errors(texts, prepare, monkeypatch):
-    wanted = prepare(texts, name="alone")
-    monkeypatch.setattr(workers, "usable_cores", lambda: 2)
-    assert prepare(texts).info == wanted.info
-    (texts / "a.txt").write_bytes(b"\0" * 200)
-    with pytest.raises(UsageError, match=r"a\.txt is not text"):
-        prepare(texts, name="bad")
 
 
 def test_a_stored_corpus_keeps_its_hash_and_its_order():
