@@ -35,6 +35,7 @@ from learner_client.train.tokenizer import BYTES, Tokenizer, load_tokenizer
 from learner_client.train.tokens.assembly import HELD_OUT_FILE, TRAIN_FILE, assemble
 from learner_client.train.tokens.cache import CACHE_MB, CachedTokens
 from learner_client.train.tokens.index import INDEX_FILE, ShardIndex
+from learner_client.train.tokens.mixture import windows_by_source
 from learner_client.train.tokens.parts import Part, Task, write_part
 from learner_client.train.tokens.plan import CorpusOptions, Plan, plan_corpus
 from learner_client.train.tokens.shards import DTYPES, dtype_for
@@ -167,6 +168,7 @@ def write_corpus(
         dtype, fraction = dtype_for(vocab_size), options.held_out_fraction
         sizes = assemble(plan, parts, scratch, building, dtype=dtype, fraction=fraction)
         _check_length(*sizes, sequence_length)
+        _check_sources(plan, building, sequence_length)
         info = CorpusInfo(
             hash="",
             num_tokens=sizes[0],
@@ -179,9 +181,7 @@ def write_corpus(
             format_version=INDEXED if plan.is_indexed else PACKED,
         )
         info = describe(building, info)
-        plan.summary.save(building)
-        if used:
-            used.save(building)
+        _save_origin(building, plan, used)
         if add_files:
             add_files(building, info, used)
     return info
@@ -259,6 +259,18 @@ def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> N
             "give more text or lower sequence_length",
             num_tokens=num_all,
         )
+
+
+def _check_sources(plan: Plan, building: Path, sequence_length: int) -> None:
+    """Refuses a weighted source that is too short now, or else every learner would."""
+    if plan.shares:
+        windows_by_source(ShardIndex.load(building), sequence_length)
+
+
+def _save_origin(building: Path, plan: Plan, tokenizer: Tokenizer | None) -> None:
+    plan.summary.save(building)
+    if tokenizer:
+        tokenizer.save(building)
 
 
 def describe(building: Path, info: CorpusInfo) -> CorpusInfo:

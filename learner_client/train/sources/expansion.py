@@ -5,15 +5,18 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.formats import SHARD_SUFFIXES
 from learner_client.train.sources.names import is_documentation
-from learner_client.train.sources.retries import retried
+from learner_client.train.sources.retries import is_passing, retried
+from learner_client.train.sources.selection import REQUESTS_AT_ONCE
 from learner_client.train.sources.streams import (
     FIRST_CONTACT_S,
+    PATIENCE_S,
     DataFile,
     IncompleteFileError,
     is_http,
@@ -108,10 +111,22 @@ def _expand_url(source: str) -> Expansion:
     else:
         entries = {path: filesystem.info(path)}
     names = sorted((x for x in entries if entries[x]["type"] == "file"), key=_folder_order)
-    files = [DataFile.remote(filesystem, name, entries[name]) for name in names]
+    with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
+        files = list(pool.map(lambda x: _described(filesystem, x, entries[x]), names))
     folders = (x for x in entries if entries[x]["type"] == "directory" and "**" not in path)
     shown = (without_credentials(filesystem.unstrip_protocol(x)) for x in folders)
     return Expansion(files, folder, dict.fromkeys(shown, _MATCHED_FOLDER))
+
+
+def _described(filesystem: Any, path: str, info: dict[str, Any]) -> DataFile:  # noqa: ANN401
+    """Asks for the size, which HTTP listings lack. Sizes decide the choice of files and parts."""
+    if info.get("size") is None:
+        try:
+            info = retried(without_credentials(path), lambda: filesystem.info(path), PATIENCE_S)
+        except OSError as error:
+            if is_passing(error):  # A dead link is an error only if it is read.
+                raise
+    return DataFile.remote(filesystem, path, info)
 
 
 def _folder_order(path: str) -> tuple[list[str], str]:

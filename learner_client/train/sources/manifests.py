@@ -35,6 +35,7 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
             format that cannot be read; CONFIG_CONFLICT if there are several datasets.
     """
     listed: dict[str, Split | None] = {}
+    dictionaries: dict[str, DataFile] = {}
     for path, file in folder.items():
         parent, name = posixpath.split(path)
         if name == "index.json":
@@ -45,13 +46,30 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
                 "belongs to a prepared corpus; give its folder as the only source, or its shards "
                 "by a pattern",
             )
+        elif name == "dataset_dict.json":
+            dictionaries[parent] = file
         elif name == "state.json":
             listed |= dict.fromkeys(_saved_dataset(file, parent, folder), split_of(parent))
     if listed:
+        for parent, file in dictionaries.items():
+            _refuse_missing_splits(file, parent, folder)
         _refuse_other_records(folder, listed)
         return listed
     card = card_of(folder)
     return dict(_card_files(card, folder)) if card else {}
+
+
+def _refuse_missing_splits(manifest: DataFile, parent: str, folder: Folder) -> None:
+    """Checks that every split to train on in a ``dataset_dict.json`` was saved."""
+    try:
+        splits = json.loads(_content(manifest))["splits"]
+        needed = [x for x in splits if split_of(x) in {Split.TRAIN, None}]
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
+        raise IncompleteFileError(manifest.name, "its list of splits does not parse") from error
+    for split in needed:
+        if (path := posixpath.join(parent, split, "state.json")) not in folder:
+            why = f"{manifest.name} lists its split, but it is missing"
+            raise IncompleteFileError(path, why, "restore it, or give the other splits' folders")
 
 
 def _refuse_other_records(folder: Folder, listed: Collection[str]) -> None:

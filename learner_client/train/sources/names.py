@@ -33,6 +33,7 @@ _METADATA: Final = re.compile(
     r"|(merges|vocab|(md5|sha\d*|check)sums?)\.txt"
     r"|.*\.(idx|ds\.(index|metadata|loss))"
 )
+_CACHE: Final = re.compile(r"cache-[\da-f]{16}(_\d+_of_\d+)?\.arrow")
 _NUMBER: Final = re.compile(r"(?<![a-z\d])[\da-f-]{16,}(?![a-z\d])|\d+")
 _ONE_OF: Final = re.compile(r"(.*?)(\d+)[-_]of[-_](\d{3,7})(?!\d)[^/]*")
 
@@ -45,6 +46,11 @@ def is_documentation(path: str) -> bool:
 def is_metadata(path: str) -> bool:
     """Whether a file is a manifest, an index, a list of checksums or part of a tokenizer."""
     return bool(_METADATA.fullmatch(PurePosixPath(path).name.lower()))
+
+
+def is_cache(path: str) -> bool:
+    """Whether ``Dataset.map`` or the like left a file. Its name does not tell of which split."""
+    return bool(_CACHE.fullmatch(PurePosixPath(path).name))
 
 
 def words_of(name: str) -> list[str]:

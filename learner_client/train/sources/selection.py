@@ -31,6 +31,7 @@ _GENERAL_SUFFIXES: Final = frozenset({".json", ".csv", ".tsv", ".bin", ".npy"})
 """Configurations, statistics and weights have these suffixes too."""
 _UNFINISHED: Final = frozenset({".aria2", ".crdownload", ".incomplete", ".part", ".partial"})
 _INDEXED: Final = "token shards with an index"
+_CACHE: Final = "a cache of the datasets library"
 _FAMILIES_SHOWN: Final = 8
 
 
@@ -58,9 +59,11 @@ class Selection:
         self._left = dict(files)
 
     def choose_matches(self) -> None:
-        """Takes a pattern's files, except metadata and the splits that only a wildcard names."""
+        """Takes a pattern's files, except metadata, caches and splits that a wildcard names."""
         if not all(map(names.is_metadata, self._left)):
             self._skip(filter(names.is_metadata, self._left), "metadata")
+        if not all(map(names.is_cache, self._left)):
+            self._skip(filter(names.is_cache, self._left), _CACHE)
         splits = self._splits_by_name(has_card=False)
         if len(set(splits.values())) > 1:
             self._keep_split(splits)
@@ -102,6 +105,7 @@ class Selection:
         return posixpath.join(posixpath.dirname(path), index_name(self._files[path]))
 
     def _choose_without_manifest(self, unknown: list[str]) -> None:
+        self._skip(filter(names.is_cache, self._left), _CACHE)
         has_card = card_of(self._files) is not None
         splits = self._splits_by_name(has_card=has_card)
         self._keep_split(splits)
@@ -145,9 +149,18 @@ class Selection:
         if self._split is Split.TRAIN:
             for split, note in ((Split.VALIDATION, "; see --held-out-data"), (Split.TEST, "")):
                 self._skip((x for x in splits if splits[x] is split), f"{split} split{note}")
-        else:
-            wanted = self._split if self._split in splits.values() else None
-            self._skip((x for x in splits if splits[x] is not wanted), f"no {self._split} split")
+        elif self._split in splits.values():
+            others = (x for x in splits if splits[x] is not self._split)
+            self._skip(others, f"no {self._split} split")
+        elif any(splits.values()):
+            tests = [self._files[x].name for x in splits if splits[x] is Split.TEST]
+            example = f", such as {tests[0]}" if tests else ""
+            raise UsageError(
+                Reason.DATA_EMPTY,
+                f"{self._source} has no {self._split} split; give --held-out-data the files to "
+                f"evaluate on{example}, or leave it out to hold out a part of the training data",
+                path=self._source,
+            )
 
     def _inspect(self, *, is_named: bool) -> list[str]:
         """Finds the formats of the remaining files. Skips and returns those that are not data."""

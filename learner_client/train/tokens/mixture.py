@@ -13,6 +13,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.permutation import Permutation
 from learner_client.train.tokens.cache import CachedTokens
+from learner_client.train.tokens.index import ShardIndex
 
 TURNS: Final = 10_000
 """Samples after which every source has had its share."""
@@ -65,6 +66,23 @@ class _Source:
         return self._windows[number * self._chunk : (number + 1) * self._chunk]
 
 
+def windows_by_source(index: ShardIndex, sequence_length: int, at_least: int = 1) -> list[range]:
+    """Returns the windows of each source. Raises UsageError (DATA_EMPTY) if one has too few."""
+    result, stop = [], 0
+    for number in range(len(index.shares)):
+        size = sum(x.num_trained for x in index.shards if x.source == number)
+        start, stop = stop, stop + size
+        windows = range(-(-start // sequence_length), (stop - 1) // sequence_length)
+        if (count := len(windows)) < at_least:
+            raise UsageError(
+                Reason.DATA_EMPTY,
+                f"source {number + 1} of the corpus has {count} sequences of {sequence_length} "
+                f"tokens and needs {at_least}; leave it out, or lower sequence_length",
+            )
+        result.append(windows)
+    return result
+
+
 class Mixture:
     """Maps the running number of a sample to its window, and has the cache read ahead.
 
@@ -92,17 +110,10 @@ class Mixture:
         self._length = sequence_length
         self._sources: list[_Source] = []
         self._groups: dict[_Source, tuple[int, int]] = {}
-        chunk, stop = max(_CHUNK_TOKENS // sequence_length, 1), 0
-        for number, share in enumerate(tokens.index.shares):
-            size = sum(x.num_trained for x in tokens.index.shards if x.source == number)
-            start, stop = stop, stop + size
-            windows = range(-(-start // sequence_length), (stop - 1) // sequence_length)
-            if (count := len(windows)) < num_shards:
-                raise UsageError(
-                    Reason.DATA_EMPTY,
-                    f"source {number + 1} of the corpus has {count} sequences of {sequence_length} "
-                    f"tokens and needs {num_shards}; leave it out, or lower sequence_length",
-                )
+        chunk = max(_CHUNK_TOKENS // sequence_length, 1)
+        by_source = windows_by_source(tokens.index, sequence_length, num_shards)
+        for number, windows in enumerate(by_source):
+            count, share = len(windows), tokens.index.shares[number]
             own = range(count * shard // num_shards, count * (shard + 1) // num_shards)
             self._sources.append(_Source(windows, own, chunk, share, (seed, number)))
         self._quotas = [max(round(share * TURNS), 1) for share in tokens.index.shares]

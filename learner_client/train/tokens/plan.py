@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 import math
+import posixpath
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
-from learner_client.train.sources.listing import list_sources
-from learner_client.train.sources.names import Split
+from learner_client.train.sources.listing import Entry, list_sources
+from learner_client.train.sources.names import Split, split_of
 from learner_client.train.sources.streams import without_credentials
 from learner_client.train.sources.summary import MAX_BAD_FRACTION, Summary
 from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
@@ -109,14 +110,29 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         for source, share in zip(sources, shares, strict=False)
     ]
     notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
+    warnings = train.warnings + _split_warnings(entries, sources)
     is_indexed = _is_indexed(options, sum(x.file.size for x in entries))
     return Plan(
         train=tasks_for(entries, in_place=is_indexed),
         held_out=tasks_for(held_out.entries, in_place=True),
         shares=shares,
         is_indexed=is_indexed,
-        summary=Summary(skipped=skipped, warnings=train.warnings, notes=notes),
+        summary=Summary(skipped=skipped, warnings=warnings, notes=notes),
     )
+
+
+def _split_warnings(entries: Sequence[Entry], sources: Sequence[str]) -> list[str]:
+    """Warns of other splits beside the training split, which a shell names when it expands *."""
+    given = set(map(posixpath.normpath, sources))
+    named = (x.file.name for x in entries if x.file.name in given)
+    splits = {x: split_of(posixpath.basename(x)) for x in named}
+    others = [x for x in splits if splits[x] in {Split.VALIDATION, Split.TEST}]
+    if not others or Split.TRAIN not in splits.values():
+        return []
+    return [
+        f"the training data include {some_of(others)}; to leave out validation and test splits, "
+        "give the folder, or put the pattern in quotes"
+    ]
 
 
 def _is_indexed(options: CorpusOptions, num_bytes: int) -> bool:

@@ -328,7 +328,7 @@ def test_a_folder_whose_data_cannot_be_read_is_refused(folder, files, says):
 @pytest.mark.parametrize("scheme", ["", "file://"])
 def test_a_pattern_does_not_pass_over_folders_silently(folder, scheme):
     path = scheme + folder({"README.md": CARD, "data/a.jsonl": LINES})
-    with pytest.raises(UsageError, match="matches folders but no data file"):
+    with pytest.raises(UsageError, match=r"^DATA_MISSING.*/in/\*.*folders"):
         list_sources([f"{path}/*"])
     folder({"b.jsonl": LINES})
     assert list(list_sources([f"{path}/*"]).skipped) == [f"{path}/data"]
@@ -412,8 +412,59 @@ def test_a_bad_url_is_refused(server, read, url, says):
         read(url.format(server))
 
 
+def test_an_http_folder_gives_the_index_of_its_local_copy(folder, server, tmp_path, monkeypatch):
+    monkeypatch.setattr("learner_client.train.tokens.parts.PART_BYTES", 10)
+    monkeypatch.setattr("learner_client.train.tokens.workers.usable_cores", lambda: 1)
+    path = folder({"web/a.jsonl": LINES, "web/b.jsonl": 2 * LINES})
+    options = {"sequence_length": 2, "corpus_format": "indexed"}
+    local = write_corpus([f"{path}/web"], tmp_path / "a", ByteTokenizer(), **options)
+    remote = write_corpus([f"{server}/web/"], tmp_path / "b", ByteTokenizer(), **options)
+    assert remote.hash == local.hash
+
+
 def chosen_in(path, source=""):
     return [x.file.name.removeprefix(f"{path}/") for x in list_sources([path + source]).entries]
+
+
+@pytest.mark.parametrize("pattern", ["", "/*.arrow"])
+def test_the_caches_of_a_loaded_dataset_are_read_only_by_name(folder, pattern):
+    caches = ["cache-52b19d039c1e0617.arrow", "cache-7eb9ef06d169b51d_00000_of_00001.arrow"]
+    files = ["json-train.arrow", "json-test.arrow", *caches]
+    path = folder(dict.fromkeys(files, FORMATS["stream.arrow"]))
+    assert chosen_in(path, pattern) == ["json-train.arrow"]
+    assert chosen_in(path, "/cache-*") == caches
+
+
+def test_a_saved_dataset_needs_its_training_splits(folder):
+    def saved(split):
+        state = b'{"_data_files": [{"filename": "a.arrow"}]}'
+        return folder({f"{split}/state.json": state, f"{split}/a.arrow": FORMATS["stream.arrow"]})
+
+    folder({"dataset_dict.json": b'{"splits": ["train", "extra", "test"]}'})
+    with pytest.raises(UsageError, match=r"train/state\.json .* is missing"):
+        chosen_in(saved("extra"))
+    assert chosen_in(saved("train")) == ["extra/a.arrow", "train/a.arrow"]
+
+
+@pytest.mark.parametrize("pattern", ["", "/t*.jsonl"])
+def test_held_out_data_without_a_validation_split_is_refused(folder, read, pattern):
+    path = folder(dict.fromkeys(("train.jsonl", "test.jsonl", "unsupervised.jsonl"), LINES))
+    with pytest.raises(UsageError, match=r"has no validation split.*such as .*/test\.jsonl"):
+        read(path, held_out_data=[path + pattern])
+
+
+def test_a_test_split_that_a_shell_names_gets_a_warning(folder, read, tmp_path):
+    path = folder({"train.jsonl": LINES, "test.jsonl": LINES})
+    assert bytes(read(f"{path}/test.jsonl", f"{path}/train.jsonl")) == 2 * CORPUS
+    [warning] = load_summary(tmp_path / "out").warnings
+    assert f"include {path}/test.jsonl;" in warning
+
+
+def test_a_weighted_source_without_one_sequence_is_refused(folder, read, tmp_path):
+    path = folder({"a.jsonl": LINES, "b.txt": b"b"})
+    with pytest.raises(UsageError, match="source 2 of the corpus has 0 sequences"):
+        read(f"{path}/a.jsonl", f"{path}/b.txt", data_weights=[7, 3])
+    assert not (tmp_path / "out").exists()
 
 
 def test_a_saved_dataset_gives_the_files_of_its_state(folder):
@@ -423,7 +474,7 @@ def test_a_saved_dataset_gives_the_files_of_its_state(folder):
     path = folder({f"{split}/{x}": files[x] for split in ("train", "test") for x in files})
     assert chosen_in(path) == ["train/data.arrow"]
     assert chosen_in(path, "/test") == ["test/data.arrow"]
-    with pytest.raises(UsageError, match=r"raw\.jsonl could both be the data"):
+    with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*raw\.jsonl.*--data"):
         chosen_in(folder({"raw.jsonl": LINES}))
 
 
