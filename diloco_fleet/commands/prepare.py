@@ -40,7 +40,7 @@ _NEWER_DEFAULTS: Final = frozenset(
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
-    help="TOML file with sections [run], [trainer] and [fleet] [default: the run's config.toml]",
+    help="TOML file with sections [run], [trainer] and [fleet]; overrides the run's config.toml",
 )
 @click.option(
     "--settings-only",
@@ -67,7 +67,7 @@ def command(
     stop_on_signals()
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None
-    resolved = resolve(flags, os.environ, config or kept, default_run_id=files.root.name)
+    resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     with hold_run(files):

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
+
+_LIST_FLAGS: Final = ("--data", "--held-out-data", "--data-weights")
 
 
 class TakesFiles(click.Command):
     """Accepts ``--data a.txt b.txt``, which is what a shell makes of ``--data *.txt``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Repeats the flag before each further file."""
+        """Repeats the flag before each further value."""
         expanded: list[str] = []
-        is_data = False
+        flag = ""
         for word in args:
             if word.startswith("-"):
-                is_data = word.partition("=")[0].lower() == "--data"
-            elif is_data and expanded[-1].lower() != "--data":
-                expanded.append("--data")
+                flag = word.partition("=")[0].lower().replace("_", "-")
+            elif flag in _LIST_FLAGS and expanded[-1].lower().replace("_", "-") != flag:
+                expanded.append(flag)
             expanded.append(word)
         return super().parse_args(ctx, expanded)
 

@@ -75,7 +75,7 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
         used["fleet", "data"] = info.sources
     for (section, name), value in used.items():
         loaded = getattr(resolved, section)
-        if getattr(loaded.value, name) == value:
+        if _comparable(name, getattr(loaded.value, name)) == _comparable(name, value):
             continue
         kept = f"the run keeps its corpus, made with {name} = {toml_value(value)}"
         kept = without_credentials(kept)
@@ -92,6 +92,13 @@ def as_prepared(resolved: Resolved, stored: Path, info: CorpusInfo) -> Resolved:
         notes = (*resolved.notes, *warnings)
         resolved = dataclasses.replace(resolved, notes=notes, **{section: loaded})
     return resolved
+
+
+def _comparable(name: str, value: object) -> object:
+    """Makes ``web``, ``web/`` and ``./web`` the same source."""
+    if name in {"data", "held_out_data"} and isinstance(value, tuple):
+        return [x.rstrip("/") if "://" in x else Path(x) for x in value]
+    return value
 
 
 def _flag(name: str) -> str:

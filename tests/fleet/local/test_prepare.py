@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import stat
 import tomllib
 from pathlib import Path
@@ -131,6 +132,34 @@ def test_default_settings_are_those_that_a_released_standby_reads(
     ours, theirs = (tomllib.loads(x.read_text())["run"] for x in paths)
     assert ours.keys() <= theirs.keys()
     assert ours["outer_optimizer"] == theirs["outer_optimizer"]
+
+
+def test_a_configuration_keeps_the_stored_settings_that_it_omits(
+    tmp_path: Path, text: Path
+) -> None:
+    files = RunFiles(tmp_path / "run")
+    prepare(files.root, "--data-mode=leases", data=text, batch_size=3)
+    wanted = tomllib.loads(files.config.read_text())
+    wanted["fleet"]["data_cache_mb"] = 77
+    (config := tmp_path / "more.toml").write_text("[fleet]\ndata_cache_mb = 77\n")
+    prepare(files.root, "--config", str(config))
+    assert tomllib.loads(files.config.read_text()) == wanted
+
+
+def test_sources_and_weights_take_several_words(tmp_path: Path, text: Path) -> None:
+    files = RunFiles(tmp_path / "run")
+    a, b, c, d = (str(shutil.copy(text, tmp_path / f"{x}.txt")) for x in "abcd")
+    prepare(files.root, "--data", a, b, "--data-weights", "7", "3", f"--held-out-data={c}", d)
+    corpus = open_corpus(files.data)
+    assert list(corpus.train.index.shares) == [0.7, 0.3]
+    assert corpus.info.num_tokens == corpus.info.num_held_out_tokens == 2 * 8402
+
+
+def test_another_spelling_of_a_path_is_the_same_source(tmp_path: Path, text: Path) -> None:
+    (folder := tmp_path / "in").mkdir()
+    shutil.copy(text, folder)
+    prepare(tmp_path / "run", "--data", str(folder))
+    assert "is prepared" in prepare(tmp_path / "run", "--data", f"{tmp_path}/./in/").output
 
 
 def test_a_source_that_was_not_used_is_never_recorded(tmp_path: Path, text: Path) -> None:
