@@ -41,7 +41,7 @@ from diloco_fleet.local.standby import write_standby
 from diloco_fleet.local.supervisor import (
     ENDED_EARLY,
     Bounds,
-    Outcome,
+    RunOutcome,
     Supervisor,
     describe_log_tail,
 )
@@ -370,7 +370,7 @@ def _supervise(
     poller: StatusPoller,
     screen: Screen,
     journal: FleetJournal,
-) -> Outcome:
+) -> RunOutcome:
     lines = [f"run directory {files.root}", pages_line(plan.pages), *resolved.describe()]
     if resolved.command:
         lines += describe_command(files, os.environ)

@@ -26,7 +26,7 @@ from decoupled_diloco.storage.files import storage_errors
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
 from diloco_fleet.run_files import ProcessEntry
-from learner_client.monitoring.attempt import Attempt, Progress
+from learner_client.monitoring.attempt import Attempt, AttemptProgress
 
 HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
 """Exit codes that a restart would only repeat."""
@@ -239,7 +239,7 @@ class Process:
             return State.STOPPED
         return State.DRAINED if exit_code == EXIT_TOLD_TO_LEAVE else None
 
-    def _final_state_of_command(self, exit_code: int, progress: Progress) -> State | None:
+    def _final_state_of_command(self, exit_code: int, progress: AttemptProgress) -> State | None:
         """The state after an exit of a user's command; None if the restart policy decides."""
         self._has_stepped |= progress.num_steps > 0
         if exit_code == EXIT_OK and progress.finished:
@@ -253,7 +253,7 @@ class Process:
         self.failure = self._why_hopeless(exit_code, progress)
         return State.FAILED if self.failure else None
 
-    def _why_hopeless(self, exit_code: int, progress: Progress) -> str:
+    def _why_hopeless(self, exit_code: int, progress: AttemptProgress) -> str:
         """Returns why a restart would fail in the same way; empty if it might succeed."""
         if exit_code < 0:
             self._failures.clear()

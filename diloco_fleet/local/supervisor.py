@@ -66,7 +66,7 @@ class Bounds:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class RunOutcome:
     """How a run ended.
 
     Attributes:
@@ -169,7 +169,7 @@ class Supervisor:
         """Like `request_stop`, but never kills: a terminal that closes sends SIGHUP twice."""
         self._num_requests = max(self._num_requests, 1)
 
-    def run(self, tick: Callable[[], None]) -> Outcome:
+    def run(self, tick: Callable[[], None]) -> RunOutcome:
         """Runs the fleet to its end.
 
         Args:
@@ -382,9 +382,9 @@ class Supervisor:
                 return
             time.sleep(0.01)
 
-    def _outcome(self) -> Outcome:
+    def _outcome(self) -> RunOutcome:
         if self._killed:
-            return Outcome(name="killed", exit_code=EXIT_DRAINED)
+            return RunOutcome(name="killed", exit_code=EXIT_DRAINED)
         culprit = self._culprit
         if self._evaluators:
             # The evaluator is done once it has exported the model of the last global step.
@@ -398,17 +398,17 @@ class Supervisor:
             culprit = culprit or next(iter(failed), None)
         if culprit is not None:
             error = error_of(culprit)
-            return Outcome(
+            return RunOutcome(
                 name="failed",
                 exit_code=CATALOGUE[error.reason].exit_code,
                 error=error,
                 log_tail=tuple(culprit.attempt.log_tail()) if culprit.spec.journal else (),
             )
         if is_complete:
-            return Outcome(name="complete", exit_code=EXIT_OK)
+            return RunOutcome(name="complete", exit_code=EXIT_OK)
         if self._ended_early:
-            return Outcome(name=ENDED_EARLY, exit_code=EXIT_OK)
-        return Outcome(name="drained", exit_code=EXIT_DRAINED)
+            return RunOutcome(name=ENDED_EARLY, exit_code=EXIT_OK)
+        return RunOutcome(name="drained", exit_code=EXIT_DRAINED)
 
     def _publish(self) -> None:
         content = FleetFile(
@@ -426,7 +426,7 @@ class Supervisor:
             self._journal.warn(f"{error.message}; the fleet keeps running")
 
 
-def describe_log_tail(outcome: Outcome) -> list[str]:
+def describe_log_tail(outcome: RunOutcome) -> list[str]:
     """Returns the lines that show the last output of a failed command; none for other outcomes."""
     lines = [f"  {line}" for line in outcome.log_tail]
     return ["the last output of the command:", *lines] if lines else []

@@ -26,7 +26,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
-from learner_client.data.leases import Lease, Progress, SavedLeases
+from learner_client.data.leases import Lease, LeaseProgress, SavedLeases
 from learner_client.data.order import SampleOrder
 from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
 
@@ -262,7 +262,7 @@ class LeasedData:
 
     # -- called at the step boundary -------------------------------------------------------------
 
-    def trained(self, num_samples: int | None = None) -> Progress:
+    def trained(self, num_samples: int | None = None) -> LeaseProgress:
         """Marks ``num_samples`` of the handed-out samples as trained, or all of them if None.
 
         Raises:
@@ -275,16 +275,18 @@ class LeasedData:
             return self._progress(is_lost)
 
     @property
-    def progress(self) -> Progress:
+    def progress(self) -> LeaseProgress:
         """The current lease and the position in it."""
         with self._lock:
             return self._progress(False)
 
-    def _progress(self, is_lost: bool) -> Progress:
+    def _progress(self, is_lost: bool) -> LeaseProgress:
         if not self._held or self._held[0].is_lost:
-            return Progress(is_lost=is_lost)
+            return LeaseProgress(is_lost=is_lost)
         first = self._held[0]
-        return Progress(lease_id=first.lease.lease_id, position=first.trained_to, is_lost=is_lost)
+        return LeaseProgress(
+            lease_id=first.lease.lease_id, position=first.trained_to, is_lost=is_lost
+        )
 
     def saved(self, incarnation: Incarnation) -> SavedLeases:
         """Returns the leases to store in a snapshot. Prefetched samples count as untrained."""

@@ -31,7 +31,7 @@ class Lease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class LeaseProgress:
     """The position in the leased data at an inner-step boundary.
 
     Attributes:

@@ -24,7 +24,7 @@ _REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class AttemptProgress:
     """How far a learner got, according to the library's journal.
 
     Attributes:
@@ -54,16 +54,16 @@ class Attempt:
         self._journal = journal
         self._journal_start = _size(journal) if journal is not None else 0
 
-    def progress(self) -> Progress:
+    def progress(self) -> AttemptProgress:
         """Returns the progress according to the first and last journal lines of this run."""
         if self._journal is None:
-            return Progress()
+            return AttemptProgress()
         head = _records(_read(self._journal, self._journal_start, from_end=False))
         tail = _records(_read(self._journal, self._journal_start, from_end=True))
         steps = [x.get("local_step", 0) for x in (*head, *tail) if x.get("kind") == "step"]
         ends = [x for x in tail if x.get("kind") in {"joined", "stop"}]
         last = ends[-1] if ends else {}
-        return Progress(
+        return AttemptProgress(
             joined=bool(steps) or any(x.get("kind") == "joined" for x in (*head, *tail)),
             num_steps=max(steps[-1] - steps[0], 0) + 1 if steps else 0,
             finished=bool(last.get("finished")),

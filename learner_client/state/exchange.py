@@ -25,7 +25,7 @@ from learner_client.core.pending import PendingUpdates
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import StepReport
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.leases import Progress
+from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
 from learner_client.model.captures import Capture, PushWork
 from learner_client.state.grants import Grant, Update
@@ -339,7 +339,7 @@ class Exchange:
         loss: float | None,
         step_s: float,
         overhead_s: float,
-        progress: Progress,
+        progress: LeaseProgress,
     ) -> None:
         """Queues this step's report."""
         with self._lock:
@@ -367,7 +367,7 @@ class Exchange:
             for fragment in list(self._captures):
                 self._drop_capture(fragment)
 
-    def is_void(self, progress: Progress) -> bool:
+    def is_void(self, progress: LeaseProgress) -> bool:
         """Whether this boundary must discard the progress since the last updates."""
         return self._is_void or progress.is_lost
 

@@ -11,7 +11,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import SavedState, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
-from learner_client.data.leases import Progress, SavedLeases
+from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.parameters import CapturesAhead, Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
@@ -41,7 +41,7 @@ class Boundary:
     def cross(
         self,
         num_tokens: int,
-        progress: Progress,
+        progress: LeaseProgress,
         capture: Callable[[], TrainingState] | None,
     ) -> bool:
         """Counts the step, writes pending updates into the model and copies the fragments due next.
@@ -72,7 +72,7 @@ class Boundary:
         self.copy_due()
         return is_captured
 
-    def _write_or_void(self, updates: list[Update], progress: Progress) -> None:
+    def _write_or_void(self, updates: list[Update], progress: LeaseProgress) -> None:
         """Writes updates, then discards the local progress if it must not be merged."""
         self.write(updates)
         if self._exchange.is_void(progress):
@@ -155,7 +155,7 @@ class Boundary:
 
     def _resume(self, saved: SavedState, settings: RunSettings) -> None:
         """Resumes at the boundary at which a state was saved."""
-        is_void = saved.leases is None or self._exchange.is_void(Progress())
+        is_void = saved.leases is None or self._exchange.is_void(LeaseProgress())
         # With leases, the samples behind the local progress are reassigned to other learners.
         if saved.is_void or (settings.data_mode == "leases" and is_void):
             self.write_published()

@@ -33,7 +33,12 @@ from decoupled_diloco.errors import (
 from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
-from learner_client.monitoring.attempt import Attempt, Progress, last_error_in, library_error_in
+from learner_client.monitoring.attempt import (
+    Attempt,
+    AttemptProgress,
+    last_error_in,
+    library_error_in,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +95,7 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     return settings.drained_exit_code if result == EXIT_TOLD_TO_LEAVE else result
 
 
-def exit_code_for(code: int, error: str, progress: Progress, *, is_stopped: bool) -> int:
+def exit_code_for(code: int, error: str, progress: AttemptProgress, *, is_stopped: bool) -> int:
     """Translates the end of a command into one of our exit codes.
 
     Args:

@@ -10,7 +10,7 @@ import torch
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leased_data import LeasedData, epoch_order
-from learner_client.data.leases import Lease, Progress, saved_leases_from
+from learner_client.data.leases import Lease, LeaseProgress, saved_leases_from
 from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
@@ -55,13 +55,13 @@ def test_samples_come_in_order_over_the_borders_of_leases_and_epochs():
 def test_samples_handed_out_before_a_step_count_as_trained():
     bench = Bench()
     first, second = bench.lease(0, 4), bench.lease(8, 12)
-    assert bench.data.trained() == Progress(lease_id=first.lease_id, position=0)
+    assert bench.data.trained() == LeaseProgress(lease_id=first.lease_id, position=0)
     bench.data.take(3)
-    assert bench.data.trained() == Progress(lease_id=first.lease_id, position=3)
+    assert bench.data.trained() == LeaseProgress(lease_id=first.lease_id, position=3)
     bench.data.take(3)
-    assert bench.data.trained() == Progress(lease_id=second.lease_id, position=10)
+    assert bench.data.trained() == LeaseProgress(lease_id=second.lease_id, position=10)
     bench.data.take(2)
-    assert bench.data.trained() == Progress(lease_id=second.lease_id, position=12)
+    assert bench.data.trained() == LeaseProgress(lease_id=second.lease_id, position=12)
 
 
 def test_a_prefetching_loader_passes_the_trained_count():
@@ -69,7 +69,7 @@ def test_a_prefetching_loader_passes_the_trained_count():
     first, second = bench.lease(0, 4), bench.lease(4, 8)
     bench.data.take(8)
     assert bench.data.trained(3).position == 3
-    assert bench.data.trained(3) == Progress(lease_id=second.lease_id, position=6)
+    assert bench.data.trained(3) == LeaseProgress(lease_id=second.lease_id, position=6)
     with pytest.raises(UsageError, match="2 samples were handed out"):
         bench.data.trained(3)
     assert bench.data.trained(0).position == 6
@@ -158,7 +158,7 @@ def test_lost_leases_are_not_handed_out_or_claimed_and_their_progress_is_void():
     fresh = bench.lease(12, 16)
     assert bench.data.take(2) == [(0, 12), (0, 13)]
     assert bench.data.trained(2).is_lost, "two samples that were fetched before"
-    assert bench.data.trained() == Progress(lease_id=fresh.lease_id, position=14)
+    assert bench.data.trained() == LeaseProgress(lease_id=fresh.lease_id, position=14)
     assert bench.data.status.num_lost == 2
 
 
@@ -214,7 +214,7 @@ def test_a_snapshot_keeps_leases_and_resumes_at_the_first_untrained_sample():
     again = Bench()
     again.data.restore(saved)
     assert again.data.claims == bench.data.claims
-    assert again.data.progress == bench.data.progress == Progress(lease_id=2, position=6)
+    assert again.data.progress == bench.data.progress == LeaseProgress(lease_id=2, position=6)
     assert again.data.take(4) == [(0, 6), (0, 7), (0, 8), (0, 9)]
 
 

@@ -23,7 +23,7 @@ from diloco_fleet.local.prepare import new_run, with_corpus, write_run
 from diloco_fleet.local.process import RestartPolicy
 from diloco_fleet.local.settings import SECTIONS, TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.local.standby import write_standby
-from diloco_fleet.local.supervisor import Bounds, Outcome, Supervisor, describe_log_tail
+from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor, describe_log_tail
 from diloco_fleet.report.goodput import GAP_FACTOR
 from diloco_fleet.report.records import last_step
 from diloco_fleet.run_files import FLEET, RunFiles, hold_run
@@ -136,7 +136,7 @@ class OwnFleet:
     ) -> None:
         self._stack = ExitStack()
         self._disks = Disks()
-        self._outcome: Outcome | None = None
+        self._outcome: RunOutcome | None = None
         self._error: BaseException | None = None
         with new_run(root) as files:
             self.files = files

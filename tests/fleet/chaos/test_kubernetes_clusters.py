@@ -117,7 +117,7 @@ def test_half_a_fleet_asks_for_the_other_context(clusters, index, words):
 
 def test_a_context_without_the_fleet_is_refused(cluster, far, clusters):
     far.lay_out([])
-    with pytest.raises(UsageError, match="of context dc-a has no part of the fleet"):
+    with pytest.raises(UsageError, match=r"^TARGET_NOT_FOUND.*context dc-a.*--context"):
         KubernetesFleet([cluster, clusters[1]])
 
 

@@ -17,7 +17,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
-from diloco_fleet.local.supervisor import Bounds, Outcome, Phase, Supervisor
+from diloco_fleet.local.supervisor import Bounds, Phase, RunOutcome, Supervisor
 from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
 
 SERVES = 'trap "echo {name} >> order; exit 143" TERM; touch {name}.up; while :; do sleep 0.02; done'
@@ -87,7 +87,7 @@ class Fleet:
         self.journals.append(FleetJournal(self.files.metrics_of("fleet"), self.said.append))
         return self.journals[-1]
 
-    def run(self, supervisor: Supervisor, when: Callable[[], bool] | None = None) -> Outcome:
+    def run(self, supervisor: Supervisor, when: Callable[[], bool] | None = None) -> RunOutcome:
         """Runs to the end; asks to stop whenever ``when`` holds."""
 
         def tick() -> None:

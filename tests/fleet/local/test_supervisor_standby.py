@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
-from diloco_fleet.local.supervisor import Outcome
+from diloco_fleet.local.supervisor import RunOutcome
 from diloco_fleet.run_files import read_fleet
 from tests.fleet.local.test_supervisor import FINISHES, SERVES, Fleet, once
 
@@ -26,7 +26,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
         journal.close()
 
 
-def drained(fleet: Fleet, leader: str | None) -> Outcome:
+def drained(fleet: Fleet, leader: str | None) -> RunOutcome:
     supervisor = fleet.supervisor(
         [SERVES], evaluator=SERVES, synchronizers=BOTH, redis=SERVES, leader=lambda: leader
     )

@@ -17,32 +17,32 @@ from safetensors import safe_open
 
 from decoupled_diloco.health import cli as health
 from diloco_fleet.local.plan import free_ports
-from learner_client.monitoring.attempt import Progress
+from learner_client.monitoring.attempt import AttemptProgress
 from learner_client.train.own_command import exit_code_for
 from tests.support.chaos.bench import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
-TRAINED = Progress(joined=True, num_steps=9)
+TRAINED = AttemptProgress(joined=True, num_steps=9)
 OURS = "decoupled_diloco.errors."
 
 
 @pytest.mark.parametrize(
     ("code", "error", "progress", "is_stopped", "expected"),
     [
-        (0, "", Progress(finished=True), False, 0),
-        (0, "", Progress(finished=True), True, 0),
-        (0, "", Progress(drained=True), False, 80),
+        (0, "", AttemptProgress(finished=True), False, 0),
+        (0, "", AttemptProgress(finished=True), True, 0),
+        (0, "", AttemptProgress(drained=True), False, 80),
         (0, "", TRAINED, True, 143),
         (1, "SignalException: got signal: 15", TRAINED, True, 143),
         (-9, "", TRAINED, False, 137),
-        (1, f"{OURS}UsageError: CONFIG_INVALID: x", Progress(), False, 64),
+        (1, f"{OURS}UsageError: CONFIG_INVALID: x", AttemptProgress(), False, 64),
         (1, f"{OURS}DilocoError: FENCED: x", TRAINED, False, 65),
-        (1, f"{OURS}DilocoError: UNAVAILABLE: x", Progress(), False, 75),
-        (1, "ModuleNotFoundError: No module named 'x'", Progress(), False, 64),
-        (1, "/bin/python: can't open file '/a.py': [Errno 2]", Progress(), False, 64),
-        (2, "train.py: error: unrecognized arguments", Progress(), False, 64),
+        (1, f"{OURS}DilocoError: UNAVAILABLE: x", AttemptProgress(), False, 75),
+        (1, "ModuleNotFoundError: No module named 'x'", AttemptProgress(), False, 64),
+        (1, "/bin/python: can't open file '/a.py': [Errno 2]", AttemptProgress(), False, 64),
+        (2, "train.py: error: unrecognized arguments", AttemptProgress(), False, 64),
         (1, "ImportError: x", TRAINED, False, 1),
-        (1, "ConnectionError: the hub is down", Progress(), False, 1),
+        (1, "ConnectionError: the hub is down", AttemptProgress(), False, 1),
     ],
 )
 def test_only_failures_that_would_repeat_are_permanent(code, error, progress, is_stopped, expected):

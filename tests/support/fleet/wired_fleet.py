@@ -20,7 +20,7 @@ from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.process import RestartPolicy
 from diloco_fleet.local.settings import resolve
 from diloco_fleet.local.standby import write_standby
-from diloco_fleet.local.supervisor import Bounds, Outcome, Supervisor
+from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor
 from diloco_fleet.run_files import FLEET, RunFiles
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.view import PATIENCE_S, FleetView
@@ -60,7 +60,7 @@ class WiredFleet(FleetView):
         self.wiring = Wiring(self._proxies, plan)
         self.said: list[str] = []
         self._journal = FleetJournal(files.metrics_of(FLEET), self.said.append)
-        self._outcome: Outcome | None = None
+        self._outcome: RunOutcome | None = None
         self._supervisor = self._make_supervisor(plan, resolved.run.value.run_id)
         self._thread = threading.Thread(target=self._run, name="supervisor", daemon=True)
         self._thread.start()
@@ -127,7 +127,7 @@ class WiredFleet(FleetView):
         for other in self.wiring.peers_of(process):
             self.heal(process, other)
 
-    def drain(self) -> Outcome:
+    def drain(self) -> RunOutcome:
         """Ends the fleet in order; returns how that went."""
         self._supervisor.request_stop()
         self._thread.join(PATIENCE_S)

@@ -91,7 +91,7 @@ async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_pa
         await fleet.rounds(NUM_FRAGMENTS)
         await fleet.snapshot()
     shutil.rmtree(store / "shards")
-    with pytest.raises(UsageError, match="lacks the store of shard 0"):
+    with pytest.raises(UsageError, match=r"^RUN_NOT_FOUND.*shard 0\b"):
         exported(store)
     with pytest.raises(UsageError, match=r"lies in 3 shards.*restore a snapshot"):
         await resumed(store, 2, 0)
