@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 from collections import Counter
 from pathlib import Path
 
@@ -13,6 +14,10 @@ from hypothesis import HealthCheck, settings
 pytest_plugins = ["tests.support.forking.plugin", "tests.support.temporary_files"]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# Under nohup, the launchers that tests start would inherit an ignored SIGHUP, but not a handler.
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # Shared and slow machines: a deadline per example would assert wall time.
 settings.register_profile(
