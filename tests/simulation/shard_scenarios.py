@@ -235,21 +235,44 @@ def a_volume_is_lost_while_the_run_is_seeded(seed):
         assert not fleet.converge()
 
 
+def control_streams(fleet, shard):
+    return [x for x in fleet.environment.rpc.calls if x.is_to(shard.name, "Control")]
+
+
+def delay_a_prepare_and_lose_its_sum(fleet, leader, seconds):
+    """Delays the command to the first shard, and ends its stream by killing the second."""
+
+    def delay_prepare(*_):
+        shard, other = leader.shards
+        (call,) = control_streams(fleet, shard)
+        call.delay_requests(seconds)
+        hit(fleet, other, ShardFault.KILL, 0.05)
+
+    at_point(fleet, (Place.LEADER, "MergeRound"), delay_prepare)
+    fleet.until(lambda: fleet.counts["sums_lost"] > 0)
+
+
+def a_late_command_arrives_between_the_two_phases(seed):
+    """The round is logged again but not yet current, so only the end of its stream stops it."""
+    with sharded_fleet(seed, 1, merge="average") as fleet:
+        (leader,) = fleet.until_healthy()
+        delay_a_prepare_and_lose_its_sum(fleet, leader, 3.0)
+
+        def delay_commit(*_):
+            control_streams(fleet, leader.shards[0])[-1].delay_requests(4.0)
+
+        at_point(fleet, (Place.LEADER, "PersistRound"), delay_commit)
+        fleet.publish_rounds(1)
+        assert not fleet.converge()
+
+
 def a_command_of_an_ended_stream_arrives_late(seed):
     """Its round was merged again from other pushes meanwhile, and must not be overwritten."""
     # A checkpoint of that round would hide the damage to its log entry.
     no_checkpoints = mock.patch("diloco_fleet.simulation.shard.CHECKPOINT_EVERY", (1000,))
     with no_checkpoints, sharded_fleet(seed, 1, merge="average") as fleet:
         (leader,) = fleet.until_healthy()
-
-        def delay_prepare(*_):
-            shard, other = leader.shards
-            (call,) = (x for x in fleet.environment.rpc.calls if x.is_to(shard.name, "Control"))
-            call.delay_requests(3.0)
-            hit(fleet, other, ShardFault.KILL, 0.05)
-
-        at_point(fleet, (Place.LEADER, "MergeRound"), delay_prepare)
-        fleet.until(lambda: fleet.counts["sums_lost"] > 0)
+        delay_a_prepare_and_lose_its_sum(fleet, leader, 3.0)
         fleet.publish_rounds(1)
         fleet.environment.is_training = False  # so that this round remains the newest
         fleet.wait(4.0)
@@ -378,6 +401,7 @@ SHARD_SCENARIOS = (
     a_log_entry_is_damaged_before_the_standby_copies_it,
     a_volume_is_lost_while_the_run_is_seeded,
     a_command_of_an_ended_stream_arrives_late,
+    a_late_command_arrives_between_the_two_phases,
     a_round_that_one_shard_has_logged_becomes_a_rollback,
     a_restarted_shard_rebases_a_push,
     an_outer_step_overflows_on_one_shard,

@@ -128,7 +128,7 @@ CAUGHT_BY = {
     "a_damaged_log_entry_is_copied_for_ever": "a_log_entry_is_damaged_before_the_standby_copies_it",
     "a_rollback_leaves_the_log_entry_of_its_round":
         "a_round_that_one_shard_has_logged_becomes_a_rollback",
-    "a_replaced_control_stream_goes_on": "a_command_of_an_ended_stream_arrives_late",
+    "a_replaced_control_stream_goes_on": "a_late_command_arrives_between_the_two_phases",
     "a_learner_applies_ranges_of_two_versions":
         "a_learner_fetches_a_version_that_one_shard_has_left",
     "a_range_never_goes_through_the_leader": "no_learner_reaches_a_shard",
@@ -359,9 +359,7 @@ SHARD_MUTANTS = (
            "                self._store.discard(file._replace(is_entry=True))\n", ""),
     Mutant("a_replaced_control_stream_goes_on", SESSION,
            '        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))\n', "",
-           also=((SESSION, "            task.cancel()\n", "            pass\n"),
-                 (f"{SHARDS}.rounds",
-                  "global_step and self._ranges.precedes(fragment, position)", "global_step"))),
+           also=((SESSION, "            task.cancel()\n", "            pass\n"),)),
     Mutant("a_learner_applies_ranges_of_two_versions", RANGES,
            "        if result not in results:\n",
            "        if result not in results and self.version(fragment) != _NOT_LOADED:\n"
