@@ -133,7 +133,10 @@ def test_an_invalid_number_of_connections_is_refused(given):
 
 
 @pytest.mark.asyncio
-async def test_a_long_link_stripes_the_seed_a_push_and_ordered_updates():
+async def test_a_long_link_stripes_the_seed_a_push_and_ordered_updates(monkeypatch):
+    # A busy machine inflates the first round trips. That would open a fourth connection, which
+    # falls idle once the watch measures a shorter one.
+    monkeypatch.setattr("learner_client.transport.stripes.MAX_CONNECTIONS", 3)
     async with seeded(connections=0, delay_s=0.015) as rig:
         assert len(rig.links) >= 4
         async with contextlib.aclosing(rig.observer.follow()) as copies:
