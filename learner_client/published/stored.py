@@ -23,7 +23,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.records import RecordFile, StoredRound
-from decoupled_diloco.storage.snapshots import MANIFEST
+from decoupled_diloco.storage.snapshots import MANIFEST, pending_restore
 from decoupled_diloco.values.versions import Version
 from learner_client.model.vector_file import VectorFile
 from learner_client.published.model import PublishedModel
@@ -232,8 +232,9 @@ def _open_shards(
     root: Path, layout: Layout, cut: StoredRound[_Round], opened: ExitStack, *, is_snapshot: bool
 ) -> list[Callable[[], FragmentState]]:
     """Like `_open_logs`, for a cut whose files were written by shards."""
-    stored = StoredShards(root, layout, cut.num_shards)
-    if stored.missing and not is_snapshot:
+    snapshot = root if is_snapshot else _restored_snapshot(root, cut.record)
+    stored = StoredShards(snapshot or root, layout, cut.num_shards)
+    if stored.missing and snapshot is None:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
             f"the model lies in {cut.num_shards} shards, and {root / names.SHARDS_FOLDER} lacks "
@@ -243,6 +244,22 @@ def _open_shards(
         )
     _allow_open_files(len(stored))
     return [stored.open(*item, opened) for item in enumerate(cut.record.versions)]
+
+
+def _restored_snapshot(store: Path, record: _Round) -> Path | None:
+    """Returns the snapshot that holds a store's model between a restore and the next start."""
+    term = store / names.group_name(0) / names.term_name(record.term)
+    if (pending := pending_restore(term, record.global_step)) is None:
+        return None
+    folder, _ = pending
+    if isinstance(folder, Path) and (folder / MANIFEST).exists():
+        return folder
+    raise UsageError(
+        Reason.SNAPSHOT_NOT_FOUND,
+        f"{store} has not loaded its model since it was restored from {folder}; give that "
+        "snapshot instead, or start the synchronizer first",
+        path=store,
+    )
 
 
 def _allow_open_files(count: int) -> None:

@@ -145,7 +145,8 @@ class Resharding:
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
             f"the run was restored from {snapshot.folder}, which holds its model but is no longer "
-            "there; give the folder of that snapshot with --snapshots, or restore another",
+            "there; give the folder of that snapshot with --snapshots, or restore another. If a "
+            "peer already leads the run, start this synchronizer and its shards with empty stores",
         )
 
     def _load_snapshot(self, snapshot: SnapshotRanges) -> None:

@@ -45,7 +45,8 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
-from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
+from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
@@ -89,7 +90,6 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 logger = logging.getLogger(__name__)
 
 _LARGE_BYTES: Final = 1 << 20
-_RESTORING: Final = "restoring.json"
 _FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
 """The last synced record of a store with shards, those after it, and one that is being synced."""
 
@@ -413,18 +413,19 @@ class DiskStore:
         self._kept, self._unsynced = [envelope], set()
         self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
         self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
-        self._discard([directory / _RESTORING for _, directory in self._paths.terms()])
+        self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
 
     def snapshot_to_load(self) -> SnapshotRanges | None:
         """Returns the restored snapshot that holds the newest record's fragments, until a move."""
-        term, _ = self._paths.newest()
-        data = read_if_exists(self._paths.term(term) / _RESTORING)
-        return None if data is None else SnapshotRanges.decode(data)
+        term, global_step = self._paths.newest()
+        with storage_errors(directory := self._paths.term(term)):
+            pending = pending_restore(directory, global_step)
+        return None if pending is None else SnapshotRanges(*pending)
 
     def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
         name = SnapshotName(restored.record.term, restored.record.global_step)
         pointer = self._snapshots.ranges(name, restored.num_shards).encode()
-        write_atomic(self._paths.term(term) / _RESTORING, pointer, sync=True)
+        write_atomic(self._paths.term(term) / RESTORING_FILE, pointer, sync=True)
         sync_path(self._paths.term(term))
 
     # -- rounds that shards have not synced -------------------------------------------------------

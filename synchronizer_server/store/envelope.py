@@ -11,6 +11,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.storage.store_format import (
     LOG_FORMAT,
     SHARDED_FORMAT,
+    SHARDED_SNAPSHOT_FORMAT,
     STORE_FORMAT,
     seal,
     unseal,
@@ -45,7 +46,7 @@ def decode_run(data: bytes) -> tuple[str, RunDescription]:
     return run_id, description
 
 
-def encode_record(envelope: Envelope) -> bytes:
+def encode_record(envelope: Envelope, *, is_snapshot: bool = False) -> bytes:
     """Returns the bytes of a record file."""
     content: dict[str, object] = {
         "record": envelope.record.to_dict(),
@@ -53,7 +54,8 @@ def encode_record(envelope: Envelope) -> bytes:
         "forced": envelope.forced,
     }
     if envelope.num_shards > 1:
-        return seal({**content, "format": SHARDED_FORMAT, "num_shards": envelope.num_shards})
+        number = SHARDED_SNAPSHOT_FORMAT if is_snapshot else SHARDED_FORMAT
+        return seal({**content, "format": number, "num_shards": envelope.num_shards})
     files = [log.to_json() for log in envelope.logs]
     return seal({**content, "format": LOG_FORMAT, "files": files})
 

@@ -29,7 +29,7 @@ from decoupled_diloco.storage.store_format import (
     seal,
     unseal,
 )
-from decoupled_diloco.values.urls import Url, path_or_url
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run
 from synchronizer_server.store.files import read_if_exists, storage_errors, sync_path, write_atomic
@@ -55,16 +55,10 @@ class SnapshotRanges:
         return str(self.folder if isinstance(self.folder, Url) else self.folder.absolute())
 
     def encode(self) -> bytes:
-        """Returns the contents of a file that points to this snapshot."""
+        """Returns the contents of a file that points to this snapshot, for `pending_restore`."""
         return seal(
             {"format": SHARDED_FORMAT, "location": self.location, "num_shards": self.num_shards}
         )
-
-    @classmethod
-    def decode(cls, data: bytes) -> SnapshotRanges:
-        """Undoes `encode`. Raises DilocoError STORE_CORRUPT."""
-        content = unseal(data, (SHARDED_FORMAT,))
-        return cls(path_or_url(content["location"]), content["num_shards"])
 
     def file(self, shard: int, fragment: int, version: Version) -> RangeFile:
         """Returns the checkpoint of a range."""

@@ -99,7 +99,8 @@ class DiskSnapshots:
             reach(FaultPoint.MID_SNAPSHOT)
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
-        write_atomic(directory / record_name(name.global_step), encode_record(envelope), sync=True)
+        record = encode_record(envelope, is_snapshot=True)
+        write_atomic(directory / record_name(name.global_step), record, sync=True)
         sync_path(directory)
 
     def keep(self, manifest: Manifest, keep: int) -> None:

@@ -1,6 +1,6 @@
-"""Records a store in format 3, whose fragments lie in two shards.
+"""Records a store in format 3, whose fragments lie in two shards, or their snapshot in format 4.
 
-    .venv/bin/python -m tests.compatibility.record_shards
+    .venv/bin/python -m tests.compatibility.record_shards store|snapshot
 
 The files must open with every later version, so run it only to add to them.
 """
@@ -8,7 +8,9 @@ The files must open with every later version, so run it only to add to them.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
+import sys
 import tarfile
 import tempfile
 from pathlib import Path
@@ -20,6 +22,7 @@ from tests.compatibility.record_logs import vector_digests
 from tests.support.synchronizer import shard_kit
 
 SHARDED = Path(__file__).with_name("format-3")
+SNAPSHOT = Path(__file__).with_name("format-4")
 
 
 def _compressible(fragment, seed):
@@ -39,17 +42,31 @@ async def _record(store: Path) -> dict[str, object]:
         return {"global_step": 5, "vectors": vector_digests(await states_of(fleet.replica))}
 
 
-def record_store(target: Path) -> None:
-    """Writes the store's archive and its readings into a folder."""
+def export_digest(source) -> str:
+    return hashlib.sha256(b"".join(shard_kit.exported(source)[1])).hexdigest()
+
+
+async def _record_snapshot(folder: Path) -> dict[str, object]:
+    """The readings come from the shards and their stores, not from the snapshot."""
+    with tempfile.TemporaryDirectory() as store:
+        async with shard_kit.scripted(Path(store), 2, snapshots=folder) as fleet:
+            await fleet.rounds(4)
+            name = (await fleet.snapshot()).complete
+            vectors = vector_digests(await states_of(fleet.replica))
+        return {"snapshot": name, "vectors": vectors, "export": export_digest(Path(store))}
+
+
+def record_store(target: Path, record=_record, name: str = "store") -> None:
+    """Writes an archive of what ``record`` stores, and its readings, into a folder."""
     target.mkdir(exist_ok=True)
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.object(shard_kit, "gradient_for", _compressible),
     ):
-        readings = asyncio.run(_record(Path(folder)))
-        with tarfile.open(target / "store.tar.xz", "w:xz") as archive:
+        readings = asyncio.run(record(Path(folder)))
+        with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
             for path in sorted(Path(folder).rglob("*.*")):
-                if "tape" not in path.parts:
+                if path.is_file() and "tape" not in path.parts:
                     archive.add(path, path.relative_to(folder), filter=_anonymous)
     (target / "readings.json").write_text(json.dumps(readings, indent=1) + "\n")
 
@@ -59,4 +76,5 @@ def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 if __name__ == "__main__":
-    record_store(SHARDED)
+    kinds = {"store": (SHARDED, _record), "snapshot": (SNAPSHOT, _record_snapshot)}
+    record_store(*kinds[sys.argv[1]], name=sys.argv[1])

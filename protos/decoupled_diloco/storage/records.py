@@ -75,7 +75,7 @@ class StoredRound(Generic[R]):
             DilocoError: STORE_CORRUPT, STORE_TOO_NEW.
         """
         content = names.unseal(data, names.RECORD_FORMATS)
-        is_sharded = content["format"] == names.SHARDED_FORMAT
+        is_sharded = content["format"] in (names.SHARDED_FORMAT, names.SHARDED_SNAPSHOT_FORMAT)
         location = "num_shards" if is_sharded else "files"
         require_keys(content, {"record", "durability", "forced", location})
         if content["durability"] not in get_args(Durability):

@@ -14,7 +14,7 @@ from typing import Final, Self
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects, store_format
 from decoupled_diloco.storage.range_files import RangeFile
-from decoupled_diloco.values.urls import Url
+from decoupled_diloco.values.urls import Url, path_or_url
 
 MANIFEST: Final = "manifest.json"
 """The file that makes a snapshot complete; written last."""
@@ -67,6 +67,29 @@ def names_among(texts: Iterable[str]) -> list[SnapshotName]:
         with contextlib.suppress(UsageError):
             names.append(SnapshotName.parse(text))
     return sorted(names)
+
+
+def pending_restore(term: Path, global_step: int) -> tuple[Path | Url, int] | None:
+    """Returns the restored snapshot that still holds a record's model, and its number of shards.
+
+    Args:
+        term: the directory of the record's term.
+        global_step: the record's global step.
+
+    Raises:
+        DilocoError: STORE_CORRUPT.
+        OSError: the directory cannot be read.
+    """
+    try:
+        data = (term / store_format.RESTORING_FILE).read_bytes()
+    except FileNotFoundError:
+        return None
+    content = store_format.unseal(data, (store_format.SHARDED_FORMAT,))
+    folder = path_or_url(content["location"])
+    # An interrupted restore leaves the file in a term that a standby may later fill with rounds.
+    if SnapshotName.parse(folder.name).global_step != global_step:
+        return None
+    return folder, content["num_shards"]
 
 
 def download_cut(snapshot: Url, directory: Path, *, with_ranges: bool = True) -> None:

@@ -20,10 +20,18 @@ LOG_FORMAT: Final = 2
 SHARDED_FORMAT: Final = 3
 """Format of record files whose fragments lie in shards, and of the checkpoints of those shards."""
 
-RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT)
+SHARDED_SNAPSHOT_FORMAT: Final = 4
+"""Format of the record file of a snapshot that shards wrote. It has the keys of format 3.
+
+Release 0.2.0 cannot restore such a snapshot, and this number makes it say so.
+"""
+
+RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT, SHARDED_SNAPSHOT_FORMAT)
 
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
+RESTORING_FILE: Final = "restoring.json"
+"""File of a term that points to a restored snapshot, until the shards have loaded that."""
 SHARDS_FOLDER: Final = "shards"
 """Folder of a store in which the stores of its shards are looked for."""
 

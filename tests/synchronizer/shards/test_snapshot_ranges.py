@@ -60,6 +60,10 @@ async def test_no_range_passes_through_the_leader(
     assert exported(str(location / "1.2")) == plain[0]
     restore_store(store := tmp_path / "new", RUN.run_id, location, "latest")
     assert sum(x.stat().st_size for x in store.rglob("*")) < 100_000
+    if is_url:
+        with pytest.raises(DilocoError, match=str(location)) as caught:
+            exported(store)
+        assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
     await resumed(store, after, 0, RUN)
     shutil.rmtree(tmp_path / "snapshots")
     assert await resumed(store, after, 3, RUN) == plain[1]
@@ -101,6 +105,15 @@ async def test_restore_sets_back_shards_that_hold_later_rounds(tmp_path, plain):
     await resumed(tmp_path, 2, 4, RUN)
     assert restore_store(tmp_path, RUN.run_id, None, "latest").num_given_up == 4
     assert await resumed(tmp_path, 2, 3, RUN) == plain[1]
+
+
+async def test_pointer_of_an_interrupted_restore_does_not_hide_later_rounds(tmp_path, plain):
+    await take(store := tmp_path / "store", None)
+    restore_store(tmp_path / "other", RUN.run_id, store / "snapshots", "latest")
+    await resumed(store, 2, 1, RUN)
+    pointer = "group-000/term-00000002/restoring.json"
+    shutil.copy(tmp_path / "other" / pointer, store / pointer)
+    assert await resumed(store, 2, 2, RUN) == plain[1]
 
 
 async def test_damaged_snapshot_is_refused_and_the_run_stays(tmp_path, plain):

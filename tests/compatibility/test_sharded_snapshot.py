@@ -1,0 +1,63 @@
+"""A snapshot that shards wrote opens with the values that record_shards.py recorded."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tarfile
+
+import pytest
+
+from decoupled_diloco.errors import Reason
+from synchronizer_server.node.restore import restore_store
+from tests.compatibility.record_logs import vector_digests
+from tests.compatibility.record_shards import SNAPSHOT, export_digest, states_of
+from tests.compatibility.versions import extract_released
+from tests.support.synchronizer.shard_kit import running, scripted, settings_for
+
+pytestmark = pytest.mark.asyncio
+
+READINGS = json.loads((SNAPSHOT / "readings.json").read_text())
+RUN_ID = settings_for().run_id
+
+
+@pytest.mark.parametrize("num_shards", [2, 3])
+async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, num_shards):
+    snapshots, store = tmp_path / "snapshots", tmp_path / "store"
+    with tarfile.open(SNAPSHOT / "snapshot.tar.xz") as archive:
+        archive.extractall(snapshots, filter="data")
+    assert export_digest(snapshots / READINGS["snapshot"]) == READINGS["export"]
+    restore_store(store, RUN_ID, snapshots, "latest")
+    assert export_digest(store) == READINGS["export"]
+    async with running(store, num_shards) as replica:
+        assert replica.committed == 5
+        assert vector_digests(await states_of(replica)) == READINGS["vectors"]
+
+
+def restore_with(source, store):
+    command = [sys.executable, "-m", "synchronizer_server.cli", "restore", f"--store={store}"]
+    return subprocess.run(
+        [*command, f"--run-id={RUN_ID}"],
+        cwd=store,
+        env=source.environment(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+@pytest.mark.integration
+async def test_release_refuses_the_snapshot_and_discards_no_round(tmp_path, tmp_path_factory):
+    try:
+        released = extract_released("0.2.0", tmp_path_factory.mktemp("released"))
+    except FileNotFoundError as error:
+        pytest.skip(f"needs the git history (git fetch --unshallow): {error}")
+    async with scripted(tmp_path, 2) as fleet:
+        await fleet.snapshot()
+        await fleet.round()
+    records = set(tmp_path.glob("group-000/*/round-*"))
+    result = restore_with(released, tmp_path)
+    assert result.returncode, result.stdout
+    assert Reason.STORE_TOO_NEW in result.stderr
+    assert set(tmp_path.glob("group-000/*/round-*")) == records
