@@ -238,6 +238,8 @@ class Selection:
                 others = (path for family in families.values() for path in family)
                 self._skip(others, f"another kind of file than the data ({name})")
                 return chosen
+        if families.keys() == {Format.TEXT, Format.JSON}:
+            return paths  # Every release reads a collection of loose documents whole.
         choices = [f"{self._patterns(family)} for {name}" for name, family in families.items()]
         raise UsageError(
             Reason.CONFIG_CONFLICT,

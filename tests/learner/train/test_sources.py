@@ -305,7 +305,10 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"0.jsonl": LINES, "1.jsonl.gz.part": b"x"}, "download has not finished"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.idx": b"MMIDIDX\0\0"}, "1.idx .* shard .* missing"),
         ({"test.jsonl": LINES}, "test split"),
-        ({"a.jsonl": LINES, "b.txt": LINES[9:]}, r"in/\*.jsonl' for JSON; .*in/\*.txt' for text"),
+        (
+            {"a.parquet": FORMATS["a.parquet"], "b.txt": b"text " * 200},
+            r"in/\*.parquet' for Parquet; .*in/\*.txt' for text",
+        ),
         ({"ids_0.npy": SHARDS["a.npy"], "mask_0.npy": SHARDS["a.npy"]}, r"in/mask_\*.npy'"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b"Not Found"}, "1.bin is damaged"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.bin": b""}, "1.bin is damaged"),
@@ -465,6 +468,10 @@ def test_a_weighted_source_without_one_sequence_is_refused(folder, read, tmp_pat
     with pytest.raises(UsageError, match="source 2 of the corpus has 0 sequences"):
         read(f"{path}/a.jsonl", f"{path}/b.txt", data_weights=[7, 3])
     assert not (tmp_path / "out").exists()
+
+
+def test_loose_text_and_records_are_read_together(folder):
+    assert chosen_in(folder({"a.jsonl": LINES, "b.txt": LINES[9:]})) == ["a.jsonl", "b.txt"]
 
 
 def test_a_saved_dataset_gives_the_files_of_its_state(folder):
