@@ -39,7 +39,8 @@ def _wait(fields: Fields) -> Sentence:
 
 def _learner(fields: Fields) -> Sentence:
     state, reason = fields["state"], fields["reason"]
-    return fields["learner_id"], _because(f"is {state}", "" if reason == state else reason)
+    text = state if state in {"joined", "left"} else f"is {state}"
+    return fields["learner_id"], _because(text, "" if reason == state else reason)
 
 
 def _quarantine(fields: Fields) -> Sentence:

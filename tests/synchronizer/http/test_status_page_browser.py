@@ -102,7 +102,7 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
         fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, "a", HOSTILE)
         await tab.open(viewer.page.url)
         await tab.until(shows("#warning-list", HOSTILE))
-        await tab.until(shows("#signs .warning", "1 of 2 live"))
+        await tab.until(shows("#signs [data-tone=warning]", "1 of 2 live"))
         per_fragment = (await fleet.status()).totals.tokens_merged // 4
         await tab.until(shows("#figures", f"tokens merged{per_fragment}measured"))
         assert "9.0" not in await tab.text("#learners td:nth-of-type(4)")
