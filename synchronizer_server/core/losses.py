@@ -214,8 +214,10 @@ class LossJudge:
             history.divergence = f"its loss rose from {usual:.3g} under an earlier leader"
 
     def spike(self) -> Spike | None:
-        """The spike that most learners report now, if there is one."""
-        if 2 * len(self._risen) <= len(self._training):
+        """The spike that most learners report now, if there is one. Diverged ones do not count."""
+        if not self._risen:
+            return None
+        if 2 * len(self._risen) <= sum(not x.divergence for x in self._training.values()):
             return None
         risen = [self._training[x].windows for x in self._risen]
         usual = median(x[-_WINDOWS_TO_CONFIRM].usual for x in risen)

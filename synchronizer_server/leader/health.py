@@ -51,6 +51,7 @@ class HealthMonitor:
         self._handle = handle
         self._diverged: set[str] = set()
         self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
+        self._absent_since: dict[str, int] = {}
         self._spike: Spike | None = None
         self._spike_seen_step = 0
         self._published_at: float | None = None
@@ -90,6 +91,10 @@ class HealthMonitor:
             self._note_fault(f"{name} left")
         elif state in {LearnerState.DISCONNECTED, LearnerState.GONE}:
             self._note_fault(f"{name} was lost")
+        else:
+            self._note_return(name)
+            return
+        self._absent_since.setdefault(name, self._state.committed)
 
     def on_published(self, summary: fx.RoundSummary) -> None:
         """Takes a published round, and looks for a spike."""
@@ -164,7 +169,8 @@ class HealthMonitor:
         cause = (
             f" after {' and '.join(faults)}"
             if faults
-            else ", with no fault before it; check the data and the learning rates"
+            else f", with no fault in the last {_FAULT_SYNCS} syncs; check the data and the "
+            "learning rates"
         )
         self._warnings.warn(
             Reason.LOSS_SPIKE,
@@ -172,6 +178,13 @@ class HealthMonitor:
             f"the training loss rose from {spike.usual:.3g} to {spike.level:.3g}{cause}. If it "
             "does not recover, restore an earlier snapshot",
         )
+
+    def _note_return(self, name: str) -> None:
+        """Remembers a learner's return, which may come long after the fault that removed it."""
+        since = self._absent_since.pop(name, None)
+        # After an outage, all learners return at once and would displace it from the faults.
+        if since is not None and self._syncs_since(since) >= 1:
+            self._note_fault(f"{name}, absent since global step {since}, came back")
 
     def _note_fault(self, what: str) -> None:
         """Remembers a possible cause of a spike, also for the report's held-out losses."""

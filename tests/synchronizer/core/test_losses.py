@@ -107,6 +107,15 @@ def test_spike_of_the_fleet_is_found_and_convicts_no_learner(periods):
     assert FAULT < spikes[0] <= FAULT + H * max(periods)
 
 
+def test_diverged_learner_does_not_hide_a_spike_of_the_rest():
+    def loss_of(i, t):
+        return (100.0, 6.0)[i] if t >= FAULT + i * H else curve(t)
+
+    diverged, spikes = train(loss_of, periods=(1, 1))
+    assert set(diverged) == {0}
+    assert FAULT + H < spikes[0] <= FAULT + 2 * H
+
+
 def test_peers_that_repeat_their_last_logged_loss_do_not_convict():
     """The Hugging Face Trainer has a new loss only when it logs, and learners log in turn."""
 

@@ -133,6 +133,37 @@ async def test_spike_names_the_fault_before_it_and_is_resolved():
         assert (await warnings_of(fleet))[-1] == ("LOSS_SPIKE", "fleet", True)
 
 
+@pytest.mark.parametrize(
+    ("num_syncs", "cause"),
+    [
+        (0, "b left at global step 0."),
+        (11, "b, absent since global step 0, came back at global step {step}."),
+    ],
+)
+async def test_spike_names_a_return_only_after_a_long_absence(num_syncs, cause):
+    settings = make_settings(num_learners=2, quorum=1, startup_wait_s=0.0)
+    async with serving(settings=settings) as fleet:
+        a, b = await fleet.seeded("a", "b")
+        state = fleet.engine.core.state
+        incarnation = state.roster.find("b").incarnation
+        fleet.engine.handle(ev.LearnerLeft(learner_id="b", incarnation=incarnation, reason=""))
+
+        async def train(loss, num_steps):
+            await report_losses(fleet, {a: loss}, num_steps)
+            pull = await a.expect("pull")
+            await a.push(pull)
+            await fleet.committed_is(pull.global_step)
+
+        step = num_syncs * state.num_fragments
+        for _ in range(step):
+            await train(2.6, 2)
+        await rejoin(fleet, b)
+        await train(2.6, 24)
+        await train(4.4, 24)
+        spike = (await fleet.status()).warnings[-1]
+        assert f"from 2.6 to 4.4 after {cause.format(step=step)}" in spike.message
+
+
 async def test_learner_with_only_heartbeats_is_stalled_until_it_steps():
     settings = make_settings(num_learners=1, stall_after_s=0.01)
     async with serving(settings=settings) as fleet:
