@@ -12,7 +12,7 @@ from decoupled_diloco.config.flags import SecondsRange
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2
-from decoupled_diloco.values.urls import path_or_url
+from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.operator_client import (
     CommandWait,
     OperatorClient,
@@ -42,7 +42,10 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
     complete snapshots in a run directory, or in the folder of snapshots at PATH or URL.
     """
     if len(what) == 2 and what[0] == "list":
-        click.echo("\n".join(list_snapshots(path_or_url(what[1]))))
+        location = path_or_url(what[1])
+        if isinstance(location, Path) and RunFiles(location).config.exists():
+            location = _snapshots_of(RunFiles(location))
+        click.echo("\n".join(list_snapshots(location)))
         return
     if what == ("list",):
         run_dir = fleet["run_dir"]
@@ -51,8 +54,7 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
         files = (
             RunFiles(run_dir) if isinstance(run_dir, Path) else find_run(RUNS_FOLDER, running=False)
         )
-        chosen = stored_fleet(files.config).snapshots if files.config.exists() else None
-        click.echo("\n".join(list_snapshots(chosen or files.snapshots)))
+        click.echo("\n".join(list_snapshots(_snapshots_of(files))))
         return
     if what:
         raise UsageError(
@@ -108,3 +110,8 @@ def _outcome(name: str, snapshot: admin_pb2.SnapshotStatus) -> str:
     lines = [f"snapshot {name} is complete and includes {included}"]
     lines += [f"left out: {k}: {v}" for k, v in sorted(snapshot.left_out.items())]
     return "\n".join(lines)
+
+
+def _snapshots_of(files: RunFiles) -> Path | Url:
+    chosen = stored_fleet(files.config).snapshots if files.config.exists() else None
+    return chosen or files.snapshots

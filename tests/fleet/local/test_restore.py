@@ -7,11 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation
+from diloco_fleet.commands.snapshot import command as snapshot_command
 from diloco_fleet.local.restore import list_snapshots, resume_from
 from diloco_fleet.run_files import RunFiles
 from synchronizer_server.core.data.records import DataRecord, WentBack
@@ -97,6 +99,10 @@ def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
         assert bits(loaded[1]) == bits(state_of(cut))
         store.close()
     assert list_snapshots(files.snapshots) == ["1.5  a, b  left out: c (left)"]
+    files.config.write_text("[fleet]\n")
+    for folder in (files.root, files.snapshots):
+        listed = CliRunner().invoke(snapshot_command, ["list", str(folder)])
+        assert listed.output == "1.5  a, b  left out: c (left)\n"
 
 
 def test_lost_stores_are_restored_from_a_url(files: RunFiles, tmp_path: Path) -> None:
