@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.fault_points import FaultPoint
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector, injections_at_points
 from diloco_fleet.chaos.process.faults import (
@@ -31,7 +30,6 @@ from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import targets_synchronizers
 from diloco_fleet.chaos.watch import Watch, make_sample
 from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
@@ -162,9 +160,6 @@ class ProcessInjector(_Processes):
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
-        in_snapshot = fault.on == FaultPoint.MID_SNAPSHOT and not targets_synchronizers(fault.who)
-        if in_snapshot and self._resolved.command:
-            return "only the shipped trainer writes a learner checkpoint for a snapshot"
         if fault.fault in _OF_PAYLOAD_LINKS and self._scenario.fleet.shards > 1:
             return "the links to shards have no proxy; set shards = 1, or use injector docker"
         return no_such_fault_because(fault, attached=False)

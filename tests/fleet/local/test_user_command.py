@@ -14,6 +14,7 @@ import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos.network.proxy import Proxies
+from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.process.own_fleet import resolve_shape, wait_for_steps_in_flight
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
@@ -271,14 +272,19 @@ def test_chaos_links_replace_the_address_and_leave_the_command_alone(tmp_path):
         (["leader-kill", "--", "no-such-program"], "CONFIG_INVALID", "not found"),
         (["leader-kill", "--attach", "a", "--", PYTHON], "CONFIG_CONFLICT", "--attach"),
         (["leader-kill", "--injector", "docker", "--", PYTHON], "CONFIG_CONFLICT", "docker"),
-        (["snapshot.toml", "--", PYTHON], "FAULT_IMPOSSIBLE", "shipped trainer"),
     ],
 )
 def test_chaos_refuses_what_a_command_cannot_do(arguments, reason, word):
-    head = 'about = "x"\nduration_s = 5\n[steady]\ncrashes = 0\n[[faults]]\nfault = "kill"\n'
-    Path("snapshot.toml").write_text(head + 'who = "learner-0"\non = "mid_snapshot"\n')
     refused(diloco("chaos", "run", *arguments), reason, word)
     assert not Path("runs").exists()
+
+
+def test_chaos_may_kill_a_command_during_a_snapshot(tmp_path):
+    head = 'about = "x"\nduration_s = 5\n[steady]\ncrashes = 0\n[[faults]]\nfault = "kill"\n'
+    Path("snapshot.toml").write_text(head + 'who = "learner-0"\non = "mid_snapshot"\n')
+    scenario = load_scenario("snapshot.toml")
+    injector = ProcessInjector(scenario, (), tmp_path / "run", {}, print, command=[PYTHON])
+    assert injector.refusal(scenario.faults[0]) == ""
 
 
 def test_chaos_without_redis_says_how_to_get_it(tmp_path, monkeypatch):
