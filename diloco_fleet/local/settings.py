@@ -115,7 +115,7 @@ class FleetSettings:
         None, "directory or URL of the fleet's snapshots; unset uses the run directory"
     )
     step_timeout_s: float | None = setting(
-        None, "seconds without an inner step after which a learner is restarted; off if unset"
+        None, "seconds without progress after which a hung learner is restarted; off if unset"
     )
     stop_timeout_s: float | None = setting(
         None,

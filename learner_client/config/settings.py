@@ -70,7 +70,7 @@ class ClientSettings(SecuritySettings):
     )
     step_timeout_s: float = setting(
         0.0,
-        "seconds without an inner step after which the process exits with 75, so that it is "
+        "seconds without progress after which a hung process exits with 75, so that it is "
         "restarted; 0 never exits",
     )
     stop_timeout_s: float = setting(
