@@ -94,9 +94,8 @@ class RoundWork:
             round_.damping = 1.0
             action = "the loss may rise, because a shard is too old to damp it; upgrade the shards"
         if global_step > self._quiet_until:
-            logger.info(
-                "round %d has unusually long pushes or few learners: %s", global_step, action
-            )
+            log = logger.info if round_.damping < 1 else logger.warning
+            log("round %d has unusually long pushes or few learners: %s", global_step, action)
         self._quiet_until = global_step + self._deps.core.state.num_fragments
         return round_.damping
 
