@@ -36,6 +36,9 @@ _HISTORY_WINDOWS: Final = 64
 _RECENT_WINDOWS: Final = 8
 _MIN_HISTORY_WINDOWS: Final = 6
 _WINDOWS_TO_CONFIRM: Final = 2
+_WINDOWS_TO_OUTLAST_SPIKE: Final = 16
+"""If its peers' loss has doubled too, a learner is to blame only if it stays far above them."""
+
 _WINDOWS_TO_RELEASE: Final = 4
 """At least one sync interval, in which updates overwrite all that the learner trained wrongly."""
 
@@ -104,6 +107,7 @@ class _History:
         self._changed_at = 0
         self.high_since = 0
         self.num_high = 0
+        self.num_to_confirm = _WINDOWS_TO_CONFIRM
         self.num_healthy = 0
         self.divergence = ""
         self._losses: list[float] = []
@@ -247,12 +251,14 @@ class LossJudge:
             history.usual_levels.append(window.level)
             return
         if not history.num_high:
-            history.high_since = window.ended
+            history.high_since, history.num_to_confirm = window.ended, _WINDOWS_TO_CONFIRM
         history.num_high += 1
         calm, num_alike, num_peers = self._consult_peers(history, margin)
+        if 2 * sum(x.rise > max(abs(x.usual), margin) for x in calm) > num_peers:
+            history.num_to_confirm = _WINDOWS_TO_OUTLAST_SPIKE
         if 2 * num_alike >= num_peers:
             history.usual_levels.append(window.level)
-        elif 2 * len(calm) > num_peers and history.num_high >= _WINDOWS_TO_CONFIRM:
+        elif 2 * len(calm) > num_peers and history.num_high >= history.num_to_confirm:
             history.num_healthy = 0
             history.divergence = (
                 f"its loss rose from {window.usual:.3g} to {window.level:.3g}, while that of its "

@@ -107,6 +107,17 @@ def test_spike_of_the_fleet_is_found_and_convicts_no_learner(periods):
     assert FAULT < spikes[0] <= FAULT + H * max(periods)
 
 
+@pytest.mark.parametrize("periods", [(1, 1), (1, 1, 1, 1)])
+@pytest.mark.parametrize(("duration", "convicted"), [(3 * H, set()), (20 * H, {0})])
+def test_uneven_spike_convicts_only_a_learner_that_stays_far_above(periods, duration, convicted):
+    def loss_of(i, t):
+        return (6.5 if i else 37.0) if FAULT <= t < FAULT + duration else curve(t)
+
+    diverged, spikes = train(loss_of, periods=periods)
+    assert set(diverged) == convicted
+    assert FAULT < spikes[0] <= FAULT + H
+
+
 def test_diverged_learner_does_not_hide_a_spike_of_the_rest():
     def loss_of(i, t):
         return (100.0, 6.0)[i] if t >= FAULT + i * H else curve(t)
