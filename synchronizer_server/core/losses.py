@@ -37,7 +37,7 @@ _RECENT_WINDOWS: Final = 8
 _MIN_HISTORY_WINDOWS: Final = 6
 _WINDOWS_TO_CONFIRM: Final = 2
 _WINDOWS_TO_OUTLAST_SPIKE: Final = 16
-"""If its peers' loss has doubled too, a learner is to blame only if it stays far above them."""
+"""If its peers' loss has risen too, a learner is to blame only if it stays far above them."""
 
 _WINDOWS_TO_RELEASE: Final = 4
 """At least one sync interval, in which updates overwrite all that the learner trained wrongly."""
@@ -254,7 +254,7 @@ class LossJudge:
             history.high_since, history.num_to_confirm = window.ended, _WINDOWS_TO_CONFIRM
         history.num_high += 1
         calm, num_alike, num_peers = self._consult_peers(history, margin)
-        if 2 * sum(x.rise > max(abs(x.usual), margin) for x in calm) > num_peers:
+        if 2 * sum(x.rise > margin for x in calm) > num_peers:
             history.num_to_confirm = _WINDOWS_TO_OUTLAST_SPIKE
         if 2 * num_alike >= num_peers:
             history.usual_levels.append(window.level)

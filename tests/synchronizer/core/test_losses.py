@@ -111,7 +111,7 @@ def test_spike_of_the_fleet_is_found_and_convicts_no_learner(periods):
 @pytest.mark.parametrize(("duration", "convicted"), [(3 * H, set()), (20 * H, {0})])
 def test_uneven_spike_convicts_only_a_learner_that_stays_far_above(periods, duration, convicted):
     def loss_of(i, t):
-        return (6.5 if i else 37.0) if FAULT <= t < FAULT + duration else curve(t)
+        return (3.6 if i else 37.0) if FAULT <= t < FAULT + duration else curve(t)
 
     diverged, spikes = train(loss_of, periods=periods)
     assert set(diverged) == convicted
