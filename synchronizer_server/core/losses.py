@@ -254,7 +254,8 @@ class LossJudge:
             history.high_since, history.num_to_confirm = window.ended, _WINDOWS_TO_CONFIRM
         history.num_high += 1
         calm, num_alike, num_peers = self._consult_peers(history, margin)
-        if 2 * sum(x.rise > margin for x in calm) > num_peers:
+        num_risen = sum(x.rise > max(self._tolerance * abs(x.usual), _MIN_RISE) for x in calm)
+        if 2 * num_risen > num_peers:
             history.num_to_confirm = _WINDOWS_TO_OUTLAST_SPIKE
         if 2 * num_alike >= num_peers:
             history.usual_levels.append(window.level)
