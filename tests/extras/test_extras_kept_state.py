@@ -17,6 +17,7 @@ from tests.extras.test_extras_s3 import BUCKET, filesystem  # noqa: F401 - start
 from tests.support.deploy.readme_image import readme_script
 from tests.support.fleet import optimizer_probe
 from tests.support.fleet.harness import Fleet, diloco, read_lines, wait_for
+from tests.support.fleet.island_script import ISLAND
 
 pytestmark = [
     pytest.mark.release,
@@ -26,21 +27,6 @@ pytestmark = [
 SETTINGS = """
 run = {sync_interval = 6, total_global_steps = 0}
 fleet = {device = "cpu", pace = 0.05}
-"""
-ISLAND = """
-import torch, torch.distributed as dist
-from torch.distributed.fsdp import fully_shard
-from learner_client import Island
-
-dist.init_process_group("gloo")
-model = fully_shard(torch.nn.Sequential(*[torch.nn.Linear(7, 7) for _ in range(3)]))
-optimizer = torch.optim.AdamW(model.parameters())
-with Island(model, optimizer, tokens_per_step=8) as island:
-    for batch in island.batches(torch.randn(100, 8, 7)):
-        optimizer.zero_grad()
-        model(batch).square().mean().backward()
-        optimizer.step()
-dist.destroy_process_group()
 """
 TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node=2")
 

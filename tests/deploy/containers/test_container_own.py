@@ -1,10 +1,12 @@
-"""`docker compose up` runs the README's train.py from a user's image, given two variables."""
+"""`docker compose up` runs the README's train.py, or an island, from a user's image."""
 
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 
+import pytest
 import safetensors.numpy
 
 from learner_client import load_training_state
@@ -17,12 +19,14 @@ from tests.deploy.containers.compose_fleet import (
     wait_for,
 )
 from tests.support.deploy.readme_image import COMMAND, SHAPES, build_readme_image
+from tests.support.fleet.island_script import ISLAND, ISLAND_SHAPES
 from tests.support.fleet.view import read_lines
 
 require_containers()
 
 STEPS = 45
 """About 70 s, because the three fragments are merged once in 24 paced inner steps."""
+TORCHRUN = f"torchrun --nproc-per-node=2 --no-python python -c {shlex.quote(ISLAND)}"
 SCRAPE = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/metrics').read())"
 
 
@@ -36,11 +40,16 @@ def assert_kept_optimizer_state(journal: Path, checkpoint: Path) -> None:
     assert num_steps > sum(x["kind"] == "step" for x in lines[restart:]) > 0
 
 
-def test_the_readme_script_is_healthy_keeps_its_state_and_is_exported(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("command", "shapes"),
+    [(COMMAND, SHAPES), (TORCHRUN, ISLAND_SHAPES)],
+    ids=["readme_script", "fsdp2"],
+)
+def test_a_script_is_healthy_keeps_its_state_and_is_exported(tmp_path, command, shapes):
     image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("train", "learner"))
     build_readme_image(image, base)
     fleet = ComposeFleet(
-        LEARNER_IMAGE=image, LEARNER_COMMAND=COMMAND, PACE=0.2, DILOCO_TOTAL_GLOBAL_STEPS=STEPS
+        LEARNER_IMAGE=image, LEARNER_COMMAND=command, PACE=0.2, DILOCO_TOTAL_GLOBAL_STEPS=STEPS
     )
     fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
     fleet.compose("up", "--detach", "--no-build")
@@ -66,4 +75,4 @@ def test_the_readme_script_is_healthy_keeps_its_state_and_is_exported(tmp_path: 
     for checkpoint in checkpoints:
         assert_kept_optimizer_state(tmp_path / f"metrics/{checkpoint.stem}.jsonl", checkpoint)
     model = safetensors.numpy.load_file(tmp_path / "model/model.safetensors")
-    assert {name: tensor.shape for name, tensor in model.items()} == SHAPES
+    assert {name: tensor.shape for name, tensor in model.items()} == shapes
