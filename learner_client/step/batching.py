@@ -1,7 +1,9 @@
-"""Iterates over a data loader for as many epochs as the run lasts."""
+"""The aids to a training loop that a learner and an island share: batches, seeds and progress."""
 
 from __future__ import annotations
 
+import hashlib
+import math
 import multiprocessing
 import os
 from abc import ABC, abstractmethod
@@ -17,12 +19,13 @@ T = TypeVar("T")
 
 
 class Batching(ABC):
-    """Provides ``batches`` to ``Learner`` and ``Island``."""
+    """Provides ``batches``, ``seed`` and ``progress`` to ``Learner`` and ``Island``."""
 
     _uses_grpc = False
     _has_checkpoints = False
     _restores_itself = False
     _rank = 0
+    _learning_rate: float | None = None
 
     def __init__(self) -> None:
         self._position = DataPosition(self._steps_taken)
@@ -68,6 +71,54 @@ class Batching(ABC):
                 return
             yield batch
 
+    def seed(self, base: int = 0) -> int:
+        """Returns a seed for the generators that draw this process's data, from 0 to 2**32 - 1.
+
+        It depends on the shard, the data-parallel rank and the position in the run. Learners
+        therefore draw different batches, and a restarted one draws new ones. Call it after
+        entering.
+
+        Args:
+            base: the experiment's own seed. Each value gives other seeds.
+        """
+        # A learner that takes over a shard under a new id begins at local step 0 again.
+        text = f"{base} {self.shard} {self.rank_shard[0]} {self.local_step} {self.global_step}"
+        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
+
+    def record_learning_rate(self, rate: float) -> None:
+        """Sets the learning rate that inner steps report from now on, for warnings and plots.
+
+        Without it, they report the rate of the optimizer, if the learner knows one.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if the rate is negative or not finite.
+        """
+        if not 0 <= (rate := float(rate)) < math.inf:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"the learning rate is {rate}; give a finite number >= 0"
+            )
+        self._learning_rate = rate
+
+    @property
+    def progress(self) -> float:
+        """The fleet's progress from 0 to 1, for a manual learning-rate schedule.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if the run has no ``total_global_steps``.
+        """
+        if not (total := self.settings.total_global_steps):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "progress needs a run with an end; set total_global_steps, or write the schedule "
+                "over global_step",
+            )
+        return min(self.global_step / total, 1.0)
+
+    @property
+    def rank_shard(self) -> tuple[int, int]:
+        """The pair (index, count). With fixed shards, read ``samples[index::count]``."""
+        return self.shard, self.settings.num_learners
+
     @property
     @abstractmethod
     def finished(self) -> bool:
@@ -77,6 +128,11 @@ class Batching(ABC):
     @abstractmethod
     def draining(self) -> bool:
         """True once the learner has been asked to leave."""
+
+    @property
+    @abstractmethod
+    def global_step(self) -> int:
+        """Global step of the newest applied update."""
 
     @property
     @abstractmethod

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from learner_client import State, UsageError
+from learner_client import Learner, State, UsageError
 from tests.support.learner.learner_kit import alone, descend, flat, make_model, make_settings
 
 
@@ -106,3 +108,39 @@ def test_default_settings_cut_a_large_tensor_unless_the_saved_state_has_it_whole
     with second:
         assert second.settings.strategy == expected
         assert second.status.versions == first.status.versions
+
+
+def test_progress_follows_the_global_step_and_needs_a_run_with_an_end():
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters())
+    with alone(model, optimizer, settings=make_settings(total_global_steps=8)) as learner:
+        seen = [learner.progress]
+        for _ in learner.batches([0]):
+            descend(model, optimizer)
+            seen.append(learner.progress)
+            assert seen[-1] == learner.global_step / 8
+    assert (seen[0], seen[-1]) == (0, 1)
+    endless = alone(model, settings=make_settings(total_global_steps=0))
+    with endless, pytest.raises(UsageError, match="total_global_steps"):
+        _ = endless.progress
+
+
+def test_seeds_differ_by_base_shard_rank_and_position_and_fit_numpy():
+    def seed(base=0, shard=0, index=0, local_step=0, global_step=0):
+        place = SimpleNamespace(
+            shard=shard, rank_shard=(index, 4), local_step=local_step, global_step=global_step
+        )
+        return Learner.seed(place, base)
+
+    names = ("base", "shard", "index", "local_step", "global_step")
+    seeds = {seed(), *(seed(**{name: 1}) for name in names)}
+    assert len(seeds) == 6
+    assert all(0 <= each < 2**32 for each in seeds)
+    with alone(make_model()) as learner:
+        assert learner.seed() == seed()
+
+
+@pytest.mark.parametrize("rate", [-1e-3, float("nan"), float("inf")])
+def test_an_impossible_learning_rate_is_refused(rate):
+    with pytest.raises(UsageError, match="finite"):
+        alone(make_model()).record_learning_rate(rate)
