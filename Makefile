@@ -80,7 +80,7 @@ help:
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
 	@echo 'make docs         write the settings and metric tables in docs/, and the API reference into artifacts/api/'
 	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
-	@echo 'make lock         resolve pyproject.toml anew and write both locks; lock-integrations: only theirs'
+	@echo 'make lock         resolve pyproject.toml anew and write all locks; lock-integrations: only theirs'
 	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
 	@echo
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, proof-NAME'
@@ -268,6 +268,7 @@ lock:
 .PHONY: lock-integrations
 lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER) --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-torchtitan --layer torchtitan --lock
 
 .PHONY: clean
 clean:

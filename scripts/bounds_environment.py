@@ -16,16 +16,19 @@ from pathlib import Path
 from integrations_environment import make_layer
 from packaging.requirements import Requirement
 from setup_environment import ROOT, pip, say, stop
-from write_lock import INTEGRATIONS
+from write_lock import INTEGRATIONS, LAYERED_EXTRAS
 
 
 def declared(*, integrations: bool) -> list[Requirement]:
-    """Returns the requirements of the integrations, or all other dependencies. Omits torch."""
+    """Returns the requirements of the integrations, or all other dependencies. Omits torch.
+
+    torchtitan is in neither, because its extra allows only the release that is locked.
+    """
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     project, groups = pyproject["project"], pyproject["dependency-groups"]
     lines = groups["integration-tests"] if integrations else project["dependencies"]
     for name, extra in project["optional-dependencies"].items():
-        if (name in INTEGRATIONS) == integrations:
+        if name in INTEGRATIONS if integrations else name not in LAYERED_EXTRAS:
             lines += extra
     return [x for x in map(Requirement, sorted(set(lines))) if x.name != "torch"]
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Makes the environment of `make test-integrations`: a layer over the one whose Python runs this.
+"""Makes an environment for the integrations: a layer over the one whose Python runs this.
 
-The layer holds requirements-integrations.lock and sees the environment below it, torch included,
-through a .pth file. Nothing is installed into that one, and no second torch is fetched.
+The layer holds one lock and sees the environment below it, torch included, through a .pth file.
+Nothing is installed into that one, and no second torch is fetched.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import venv
 from pathlib import Path
 
 from setup_environment import ROOT, pip, say
-from write_lock import INTEGRATIONS_LOCK, wanted_by_integrations
+from write_lock import LAYERS, wanted_by_layer
 
 
 def make_layer(folder: Path) -> Path:
@@ -33,15 +33,16 @@ def main() -> None:
     """Installs the lock, or writes it."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--venv", type=Path, required=True, help="folder of the layer; emptied")
+    parser.add_argument("--layer", choices=LAYERS, default="integrations", help="which lock")
     parser.add_argument("--lock", action="store_true", help="resolve anew and write the lock")
     args = parser.parse_args()
-    python = make_layer(args.venv)
+    python, lock = make_layer(args.venv), LAYERS[args.layer]
     if args.lock:
-        pip(python, f"torch=={importlib.metadata.version('torch')}", *wanted_by_integrations())
-        subprocess.run([python, ROOT / "scripts" / "write_lock.py", "--integrations"], check=True)
+        pip(python, f"torch=={importlib.metadata.version('torch')}", *wanted_by_layer(args.layer))
+        subprocess.run([python, ROOT / "scripts" / "write_lock.py", f"--{args.layer}"], check=True)
     else:
-        say(f"installing {INTEGRATIONS_LOCK.name} into {args.venv}")
-        pip(python, "--no-deps", "--ignore-installed", "--requirement", str(INTEGRATIONS_LOCK))
+        say(f"installing {lock.name} into {args.venv}")
+        pip(python, "--no-deps", "--ignore-installed", "--requirement", str(lock))
 
 
 if __name__ == "__main__":

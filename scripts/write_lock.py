@@ -2,7 +2,8 @@
 """Writes requirements.lock from the environment whose Python runs it (see `make lock`).
 
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
-The extras of integrations are large, and have a lock of their own (--integrations).
+The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
+needs an older ``datasets`` than they do, and has another (--torchtitan).
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
-INTEGRATIONS_LOCK = ROOT / "requirements-integrations.lock"
+LAYERS = {name: ROOT / f"requirements-{name}.lock" for name in ("integrations", "torchtitan")}
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
+LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan")
 ALWAYS = ("setuptools",)
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
@@ -32,8 +34,8 @@ HEADER = """\
 # Refreshed by `make lock`, which resolves pyproject.toml anew and writes this file; then run
 # `make lint test` and commit both. The pins of pyproject.toml stand (grpcio-tools among them).
 """
-INTEGRATIONS_HEADER = """\
-# What `make test-integrations` lays over requirements.lock: what is not there, or is needed in
+LAYER_HEADER = """\
+# What the tests of {name} lay over requirements.lock: what is not there, or is needed in
 # another version. Never torch. Refreshed by `make lock`, or alone by `make lock-integrations`.
 """
 
@@ -46,21 +48,24 @@ def wanted() -> list[str]:
     (tools,) = (text for text in dev if text.startswith("grpcio-tools=="))
     return [
         *project["project"]["dependencies"],
-        *(text for name in extras if name not in INTEGRATIONS for text in extras[name]),
+        *(text for name in extras if name not in LAYERED_EXTRAS for text in extras[name]),
         *dev,
         *(tools.replace("grpcio-tools", name) for name in LIKE_GRPCIO_TOOLS),
         *ALWAYS,
     ]
 
 
-def wanted_by_integrations() -> list[str]:
-    """The extras of integrations, their tests' libraries, and the project's own dependencies."""
+def wanted_by_layer(layer: str) -> list[str]:
+    """The extras of a layer, its tests' libraries, and the project's own dependencies."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     extras = project["project"]["optional-dependencies"]
+    if layer == "torchtitan":
+        return [*project["project"]["dependencies"], *extras["torchtitan"]]
     return [
         *project["project"]["dependencies"],
         *(text for name in INTEGRATIONS for text in extras[name]),
         *project["dependency-groups"]["integration-tests"],
+        *project["dependency-groups"]["fine-tuning-tests"],
     ]
 
 
@@ -97,10 +102,11 @@ def main() -> None:
     """Prints the requirements, or writes the lock of this environment."""
     if sys.argv[1:] == ["--wanted"]:
         print("\n".join(wanted()))
-    elif sys.argv[1:] == ["--integrations"]:
+    elif sys.argv[1:]:
+        layer = sys.argv[1].removeprefix("--")
         torch = f"torch=={closure(['torch'])['torch']}"  # with TORCH=existing not the pinned one
         below = [*LOCK.read_text().splitlines(), torch]
-        write(INTEGRATIONS_LOCK, INTEGRATIONS_HEADER, wanted_by_integrations(), below)
+        write(LAYERS[layer], LAYER_HEADER.format(name=layer), wanted_by_layer(layer), below)
     else:
         write(LOCK, HEADER, wanted())
 

@@ -133,9 +133,10 @@ def pins_of(lock: Path) -> dict[str, str]:
     return dict(x.split("==") for x in lock.read_text().splitlines() if not x.startswith("#"))
 
 
-def test_integrations_are_pinned_apart_and_bring_no_torch():
-    below, layer = pins_of(write_lock.LOCK), pins_of(write_lock.INTEGRATIONS_LOCK)
-    for requirement in map(Requirement, write_lock.wanted_by_integrations()):
+@pytest.mark.parametrize("name", write_lock.LAYERS)
+def test_integrations_are_pinned_apart_and_bring_no_torch(name):
+    below, layer = pins_of(write_lock.LOCK), pins_of(write_lock.LAYERS[name])
+    for requirement in map(Requirement, write_lock.wanted_by_layer(name)):
         assert (below | layer)[requirement.name] in requirement.specifier, requirement
     assert "torch" not in layer
     assert not {"datasets", "lightning", "tensorboard", "transformers", "wandb"} & below.keys()
@@ -148,7 +149,7 @@ def test_the_lock_pins_everything_that_pyproject_asks_for():
     wanted = [
         *document["project"]["dependencies"],
         *document["dependency-groups"]["dev"],
-        *(text for name in extras.keys() - write_lock.INTEGRATIONS for text in extras[name]),
+        *(text for name in extras.keys() - write_lock.LAYERED_EXTRAS for text in extras[name]),
     ]
     for requirement in map(Requirement, wanted):
         assert pins[requirement.name] in requirement.specifier, requirement
