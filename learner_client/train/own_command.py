@@ -25,6 +25,7 @@ from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import (
     EXIT_DRAINED,
     EXIT_OK,
+    EXIT_RETRY,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     Reason,
@@ -33,12 +34,8 @@ from decoupled_diloco.errors import (
 from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
-from learner_client.monitoring.attempt import (
-    Attempt,
-    AttemptProgress,
-    last_error_in,
-    library_error_in,
-)
+from learner_client.monitoring.attempt import Attempt, AttemptProgress, library_error_in
+from learner_client.train.rank_failures import Cause, Failure, failure_in, spans_machines
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +46,7 @@ _PERMANENT_ERROR: Final = re.compile(
 )
 _PERMANENT_CODES: Final = frozenset({2, 126, 127})
 """Exit codes for wrong arguments, and a shell's codes for a program that it cannot start."""
-_KEPT_LINES: Final = 1000
+_KEPT_LINES: Final = 4000
 _MAX_LINE_BYTES: Final = 4096
 _FLUSH_S: Final = 2.0
 _EXIT_S: Final = 2
@@ -69,7 +66,8 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     journal = settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
     attempt = Attempt(None, journal)
     variables = _variables(settings, given) | {f"{ENV_PREFIX}JOURNAL": str(journal.absolute())}
-    process = _start(split_command(settings.command), variables)
+    command = split_command(settings.command)
+    process = _start(command, variables)
     stopped = threading.Event()
 
     def forward(number: int, _frame: object) -> None:
@@ -88,19 +86,23 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
         # A shell ends at once, and our exit would end the container before the script has saved.
         end_descendants(settings.stop_timeout_s + _EXIT_S)
     copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
-    error = last_error_in(b"".join(lines.copy()).decode(errors="replace"))
-    result = exit_code_for(code, error, attempt.progress(), is_stopped=stopped.is_set())
+    output = b"".join(lines.copy()).decode(errors="replace")
+    failure = failure_in(output, has_remote_ranks=spans_machines(command, variables))
+    result = exit_code_for(code, failure, attempt.progress(), is_stopped=stopped.is_set())
     if result == EXIT_USAGE:
-        logger.error("the command failed, and a restart cannot help: %s", error or f"code {code}")
+        why = failure.error or f"code {code}"
+        logger.error("the command failed, and a restart cannot help: %s", why)
     return settings.drained_exit_code if result == EXIT_TOLD_TO_LEAVE else result
 
 
-def exit_code_for(code: int, error: str, progress: AttemptProgress, *, is_stopped: bool) -> int:
+def exit_code_for(
+    code: int, failure: Failure, progress: AttemptProgress, *, is_stopped: bool
+) -> int:
     """Translates the end of a command into one of our exit codes.
 
     Args:
         code: the command's exit code; negative for a signal.
-        error: the last error line that it printed.
+        failure: according to its output.
         progress: according to its journal.
         is_stopped: whether it was asked to stop. It is then not done, even if it exits with 0.
     """
@@ -108,8 +110,11 @@ def exit_code_for(code: int, error: str, progress: AttemptProgress, *, is_stoppe
         return EXIT_TOLD_TO_LEAVE if not progress.finished else EXIT_OK
     if is_stopped:
         return EXIT_DRAINED
+    if code != EXIT_OK and failure.cause is not Cause.OWN:
+        return EXIT_DRAINED if failure.cause is Cause.TERMINATED else EXIT_RETRY
     if code < 0:
         return 128 - code
+    error = failure.error
     # Python and torchrun exit with 1 after any exception.
     if code == 1 and (ours := library_error_in(error)) is not None:
         return ours.exit_code

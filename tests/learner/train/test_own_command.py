@@ -19,6 +19,7 @@ from decoupled_diloco.health import cli as health
 from diloco_fleet.local.plan import free_ports
 from learner_client.monitoring.attempt import AttemptProgress
 from learner_client.train.own_command import exit_code_for
+from learner_client.train.rank_failures import failure_in
 from tests.support.chaos.bench import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
@@ -46,7 +47,8 @@ OURS = "decoupled_diloco.errors."
     ],
 )
 def test_only_failures_that_would_repeat_are_permanent(code, error, progress, is_stopped, expected):
-    assert exit_code_for(code, error, progress, is_stopped=is_stopped) == expected
+    failure = failure_in(error, has_remote_ranks=False)
+    assert exit_code_for(code, failure, progress, is_stopped=is_stopped) == expected
 
 
 @pytest.fixture

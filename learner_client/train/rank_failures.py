@@ -1,0 +1,84 @@
+"""Finds out from torchrun's output whether its ranks failed by their own fault.
+
+When one rank fails, all others fail with it, and torchrun exits with 1 whatever happened. Only the
+machine on which the failure began should count it.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from decoupled_diloco.errors import EXIT_DRAINED, EXIT_RETRY
+from learner_client.monitoring.attempt import last_error_in, library_error_in
+
+_RANK_ERROR: Final = re.compile(
+    r"\[rank(\d+)\]: ?([\w.]+(?:Error|Exception)\b(?::.*)?|.*terminated with exception: .*)$",
+    re.MULTILINE,
+)
+"""A rank's uncaught exception, or the line with which NCCL's watchdog aborts it."""
+_RANK_EXIT: Final = re.compile(r"rank +: (\d+) \(local_rank.*\n +exitcode +: (-?\d+) \(pid: (\d+)")
+_ENDED_BY_TORCHRUN: Final = re.compile(r"Sending process (\d+) closing signal")
+_LOST_PEER: Final = re.compile(
+    r"Dist(Network|Store)Error|Rendezvous(Connection|Timeout)Error"
+    r"|ncclRemoteError|remote process exited|Watchdog caught collective operation timeout"
+    r"|(?i:gloo).*(by peer|Read error|Broken pipe|Socket.* closed|Timed out|connectFullMesh)"
+)
+_NUM_MACHINES: Final = re.compile(r"--(?:nnodes|num[-_]machines|num[-_]nodes)[= ](\S+)")
+
+
+class Cause(Enum):
+    """Why the ranks on this machine ended."""
+
+    OWN = auto()
+    """One of them raised an error or crashed, or the output does not tell."""
+    TERMINATED = auto()
+    """They stopped because some rank of the island received SIGTERM."""
+    INTERRUPTED = auto()
+    """They lost or could not reach a rank on another machine, or asked to be restarted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The cause, and the error line that describes it; empty if a rank crashed without one."""
+
+    cause: Cause
+    error: str = ""
+
+
+def spans_machines(command: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Whether the launcher in ``command`` expects ranks on other machines."""
+    flag = _NUM_MACHINES.search(" ".join(command))
+    return (flag[1] if flag else environ.get("PET_NNODES") or "1") not in {"1", "1:1"}
+
+
+def failure_in(output: str, *, has_remote_ranks: bool) -> Failure:
+    """Returns the first cause of a command's failure, given the end of its standard error."""
+    errors = [(rank, line.strip()) for rank, line in _RANK_ERROR.findall(output)]
+    last = last_error_in(output)
+    if own := [line for _, line in errors if not _is_consequence(line)]:
+        return Failure(Cause.OWN, own[-1])
+    closed = _ENDED_BY_TORCHRUN.findall(output)
+    exits = {rank: int(code) for rank, code, pid in _RANK_EXIT.findall(output) if pid not in closed}
+    # Errors have a rank only once the process group exists.
+    if errors:
+        explained = {rank for rank, _ in errors}
+    else:
+        explained = {k for k, code in exits.items() if code == 1 and _is_consequence(last)}
+    unexplained = {code for rank, code in exits.items() if rank not in explained}
+    if unexplained - {-signal.SIGTERM, EXIT_DRAINED, EXIT_RETRY}:
+        return Failure(Cause.OWN, "" if _is_consequence(last) else last)
+    if unexplained:
+        return Failure(Cause.INTERRUPTED if EXIT_RETRY in unexplained else Cause.TERMINATED, last)
+    is_remote = has_remote_ranks and (bool(errors) or _is_consequence(last))
+    return Failure(Cause.INTERRUPTED if is_remote else Cause.OWN, last)
+
+
+def _is_consequence(error: str) -> bool:
+    """Whether an error only says that another process is gone."""
+    ours = library_error_in(error)
+    return ours.exit_code == EXIT_RETRY if ours else _LOST_PEER.search(error) is not None
