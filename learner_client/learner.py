@@ -40,6 +40,7 @@ from learner_client.model.checks import check_not_capturing, check_single_proces
 from learner_client.model.inner_state import InnerState
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.parameters import KnowsModel, ModuleParameters, Parameters, without_ddp
+from learner_client.model.saved_forms import export_names_of
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.metrics import LearnerCollector
@@ -618,10 +619,11 @@ class Learner(Batching):
             )
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
+        names = export_names_of(self._parameters)
         return Worker(
             exchange=self._exchange,
             parameters=self._parameters,
-            identity=dataclasses.replace(self._identity, frozen=frozen),
+            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
             search=self._search,
             runtime=self._runtime,
             checkpointer=self._checkpointer,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tempfile
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -15,7 +15,11 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url, is_url, path_or_url
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.run_files import RunFiles
-from learner_client.errors import some_of
+
+if TYPE_CHECKING:
+    from learner_client.published.contents import Names
+    from learner_client.published.export import Export
+    from learner_client.published.model import PublishedModel
 
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?) ?(?:([KMGT])(I?))?B?")
 
@@ -69,6 +73,23 @@ def _upload_description(source: Path, out: Url) -> None:
         upload_model(Path(folder), out)
 
 
+def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
+    files, folders = export
+    adapters = [out / x.folder if x.folder else out for x in folders if x.adapter_config]
+    where = str(files[0]) if len(files) == 1 else f"{len(files) - 1} shards in {out}"
+    if adapters:
+        where = str(out)
+    click.echo(
+        f"exported run {model.run_id} at global step {model.global_step} to {where}: "
+        f"{model.layout.num_parameters:,} parameters, {len(model.buffers)} buffers"
+    )
+    for folder in adapters:
+        place = repr(str(folder)) if isinstance(folder, Path) else f"<a local copy of {folder}>"
+        click.echo(f"load this adapter with peft.PeftModel.from_pretrained(base_model, {place})")
+    for note in (note for contents in folders for note in contents.notes):
+        click.echo(note, err=True)
+
+
 @click.command()
 @click.argument("source")
 @click.option(
@@ -77,6 +98,14 @@ def _upload_description(source: Path, out: Url) -> None:
     required=True,
     metavar="PATH|URL",
     help="directory to write into, or a URL such as s3://bucket/model",
+)
+@click.option(
+    "--names",
+    type=click.Choice(["auto", "adapter", "state-dict", "parameters"]),
+    default="auto",
+    show_default=True,
+    help="name the tensors as a PEFT adapter, state_dict() or named_parameters() does; auto is "
+    "adapter for a PEFT model, and else state-dict",
 )
 @click.option(
     "--dtype",
@@ -97,15 +126,22 @@ def _upload_description(source: Path, out: Url) -> None:
 )
 @security_options
 def command(
-    source: str, target: str, dtype: str, max_shard_size: str, timeout: float, **flags: object
+    *,
+    source: str,
+    target: str,
+    names: Names,
+    dtype: str,
+    max_shard_size: str,
+    timeout: float,
+    **flags: object,
 ) -> None:
     """Write the published model of a run as safetensors.
 
     SOURCE is a run directory, a store, a snapshot directory, the URL of snapshots, or the host:port
     of a running synchronizer (several separated by commas). The run is not disturbed, and the
-    model's code is not needed. Tensors have the model's own names; tied weights and persistent
-    buffers are included. Earlier weights in the directory are replaced; other files, such as
-    config.json, stay.
+    model's code is not needed. Tensors have the names of the model's state_dict(); tied weights and
+    persistent buffers are included. A PEFT model gives an adapter. Earlier weights in the directory
+    are replaced; other files, such as config.json, stay.
     For a run of the shipped trainer, a missing config.json is written with the tokenizer's files.
     """
     max_shard_bytes = _parse_size(max_shard_size)
@@ -119,23 +155,12 @@ def command(
     security = security_of(flags, is_run_dir=False) if is_address(source) else None
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
     with open_published(source, security, timeout, scratch) as model:
-        files = write_export(
-            model, out, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
+        export = write_export(
+            model, out, names=names, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )
     if not is_address(source) and not is_url(source):
         if isinstance(out, Url):
             _upload_description(Path(source), out)
         else:
             _describe_shipped_model(Path(source), out)
-    where = files[0] if len(files) == 1 else f"{len(files) - 1} shards in {out}"
-    click.echo(
-        f"exported run {model.run_id} at global step {model.global_step} to {where}: "
-        f"{model.layout.num_parameters:,} parameters, {len(model.buffers)} buffers"
-    )
-    for kind, names in (("frozen parameters", model.unshared), ("buffers", model.omitted_buffers)):
-        if names:
-            click.echo(
-                f"not included: the {kind} {some_of(names)}; take them from the base model, "
-                "then load this export with strict=False",
-                err=True,
-            )
+    _report(model, export, out)

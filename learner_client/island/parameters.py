@@ -22,7 +22,9 @@ from learner_client.island.ranks import ROOT_RANK, Ranks
 from learner_client.island.shard_copies import ShardCopies, ShardedCopy
 from learner_client.island.transfers import Gather, scatter_update, split_by_rank
 from learner_client.model.captures import Capture
+from learner_client.model.export_names import ExportNames
 from learner_client.model.parameters import ModuleParameters, without_ddp
+from learner_client.model.saved_forms import describe_names
 from learner_client.model.side_stream import MAX_STAGED
 
 _ONE_TENSOR: Final = -1
@@ -38,6 +40,7 @@ class IslandParameters:
     Attributes:
         specs: as in ``ModuleParameters``.
         replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
+        export_names: how exports name the tensors of all ranks.
         boxes: the box that each rank holds, by rank and parameter name.
         sharded: names of the parameters that are split across ranks.
         copies: this rank's parts of the copies for pushes. Close it after the learner.
@@ -66,6 +69,8 @@ class IslandParameters:
         )
         self.specs, self._named = self._whole.specs, self._whole.named
         self.replacement = self._whole.replacement
+        described = ranks.share(describe_names(model).to_json())
+        self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._check_same_model()
         self.boxes = ranks.share(ranks.on_each(lambda: self._own_boxes(model)))
         self.sharded = {

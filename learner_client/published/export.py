@@ -9,10 +9,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import safetensors
-import torch
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
@@ -20,25 +19,36 @@ from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
 from learner_client.errors import some_of
 from learner_client.model.safetensors_io import Entry, iter_file
+from learner_client.published.contents import Contents, Names, contents_of
 from learner_client.published.model import PublishedModel
 
 MODEL_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
+ADAPTER_FILE: Final = "adapter_model.safetensors"
+ADAPTER_CONFIG_FILE: Final = "adapter_config.json"
 MAX_SHARD_BYTES: Final = 5 * 10**9
 
-_LAST_FILES: Final = (INDEX_FILE, "config.json")
+_LAST_FILES: Final = (INDEX_FILE, "config.json", ADAPTER_CONFIG_FILE)
 _MAX_HEADER_BYTES: Final = 10**8
 _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
+
+
+class Export(NamedTuple):
+    """The files that an export wrote, and the contents of each of its folders."""
+
+    files: list[Path | Url]
+    folders: list[Contents]
 
 
 def write_export(
     model: PublishedModel,
     directory: Path | Url,
     *,
+    names: Names = "auto",
     as_float32: bool = False,
     max_shard_bytes: int = MAX_SHARD_BYTES,
-) -> list[Path | Url]:
-    """Writes ``model.safetensors``, or shards and their index, with one tensor in memory at a time.
+) -> Export:
+    """Writes ``model.safetensors``, shards and their index, or a PEFT adapter, tensor by tensor.
 
     Weights that the directory holds under these names are replaced once all new files are
     complete. Other files are left alone.
@@ -46,21 +56,28 @@ def write_export(
     Args:
         model: what to write.
         directory: created where missing, or a folder in object storage.
+        names: how the tensors are named.
         as_float32: write floating-point tensors in fp32 rather than in the model's dtypes.
-        max_shard_bytes: most bytes of tensors in one file; a larger tensor gets its own file.
-
-    Returns:
-        The files written.
+        max_shard_bytes: most bytes of tensors in one file; a larger tensor gets its own file. PEFT
+            reads no shards, so an adapter is always one file.
 
     Raises:
         UsageError: CONFIG_CONFLICT where the export would replace the base model that it needs.
-        DilocoError: DISK_FULL, STORAGE_FAILED, or an error of object storage.
+        DilocoError: DISK_FULL, STORAGE_FAILED, an error of object storage or of `contents_of`.
     """
-    shards = _sharded(_entries(model, as_float32), max_shard_bytes)
-    _check_no_base_model(model, (directory / name for name in _weights_in(directory)))
-    contents = _contents(model, shards)
-    write_files(directory, contents)
-    return [directory / name for name in contents]
+    export = Export([], contents_of(model, names, as_float32=as_float32))
+    for contents in export.folders:
+        folder = directory / contents.folder if contents.folder else directory
+        if contents.adapter_config is None:
+            _check_no_base_model(contents.lacking, (folder / x for x in _weights_in(folder)))
+            shards = _sharded(contents.entries, max_shard_bytes)
+            files = _weight_files(model, shards)
+        else:
+            files = _weight_files(model, {ADAPTER_FILE: contents.entries})
+            files[ADAPTER_CONFIG_FILE] = _json(contents.adapter_config)
+        write_files(folder, files)
+        export.files.extend(folder / name for name in files)
+    return export
 
 
 def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:
@@ -104,17 +121,7 @@ def upload_model(directory: Path, url: Url) -> None:
         write_files(url, {path.name: objects.blocks_of(path) for path in paths})
 
 
-def _entries(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
-    for spec in model.layout.tensors:
-        dtype = torch.float32 if as_float32 else getattr(torch, spec.dtype)
-        for name in (spec.name, *spec.aliases):
-            yield Entry(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
-    for name, tensor in sorted(model.buffers.items()):
-        dtype = torch.float32 if as_float32 and tensor.is_floating_point() else tensor.dtype
-        yield Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
-
-
-def _sharded(entries: Iterator[Entry], max_shard_bytes: int) -> dict[str, list[Entry]]:
+def _sharded(entries: Iterable[Entry], max_shard_bytes: int) -> dict[str, list[Entry]]:
     """Fills files in order; returns their tensors by file name."""
     shards: list[list[Entry]] = []
     room = 0
@@ -132,7 +139,9 @@ def _sharded(entries: Iterator[Entry], max_shard_bytes: int) -> dict[str, list[E
     }
 
 
-def _contents(model: PublishedModel, shards: dict[str, list[Entry]]) -> dict[str, objects.Blocks]:
+def _weight_files(
+    model: PublishedModel, shards: dict[str, list[Entry]]
+) -> dict[str, objects.Blocks]:
     """Returns the blocks of each file by name."""
     metadata = {
         "format": "pt",
@@ -151,13 +160,15 @@ def _contents(model: PublishedModel, shards: dict[str, list[Entry]]) -> dict[str
 def _index(shards: dict[str, list[Entry]]) -> Iterator[bytes]:
     total = sum(entry.num_bytes for entries in shards.values() for entry in entries)
     files = {entry.name: name for name, entries in shards.items() for entry in entries}
-    index = {"metadata": {"total_size": total}, "weight_map": files}
-    yield (json.dumps(index, indent=2) + "\n").encode()
+    return _json({"metadata": {"total_size": total}, "weight_map": files})
 
 
-def _check_no_base_model(model: PublishedModel, old: Iterable[Path | Url]) -> None:
+def _json(value: object) -> Iterator[bytes]:
+    yield (json.dumps(value, indent=2) + "\n").encode()
+
+
+def _check_no_base_model(lacking: Collection[str], old: Iterable[Path | Url]) -> None:
     """An export that lacks tensors must not replace what may be their only copy."""
-    lacking = [*model.unshared, *model.omitted_buffers]
     for path in old if lacking else ():
         held = _tensor_names(path)
         if lost := [name for name in lacking if name in held]:

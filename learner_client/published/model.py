@@ -23,6 +23,7 @@ class PublishedModel:
         vectors: the published copy of each fragment.
         buffers: the run's persistent buffers; None where it holds none.
         unshared: names of the frozen parameters whose values the run does not hold.
+        export_names: the first learner's `ExportNames` as JSON; empty if it sent none.
 
     Attributes:
         buffers: persistent buffers by name.
@@ -38,11 +39,13 @@ class PublishedModel:
         vectors: Sequence[Vector],
         buffers: BufferSet | None,
         unshared: tuple[str, ...],
+        export_names: str,
     ) -> None:
         self.run_id = run_id
         self.global_step = global_step
         self.layout = layout
         self.unshared = unshared
+        self.export_names = export_names
         self.buffers, self.omitted_buffers = (
             ({}, ()) if buffers is None else decode_buffers(buffers)
         )

@@ -93,4 +93,5 @@ async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel
         vectors=cut.vectors,
         buffers=buffers,
         unshared=tuple(run.unshared_parameters),
+        export_names=run.export_names_json,
     )

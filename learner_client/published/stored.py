@@ -156,13 +156,19 @@ class _Run(NamedTuple):
     run_id: str
     layout: Layout
     unshared: tuple[str, ...]
+    export_names: str
 
     @classmethod
     def decode(cls, data: bytes) -> _Run:
         run = names.unseal(data)
         with _parsing():
-            layout = names.described_layout(run["description"]["layout"])
-            return cls(run["run_id"], layout, names.unshared_parameters(run["description"]))
+            description = run["description"]
+            return cls(
+                run["run_id"],
+                names.described_layout(description["layout"]),
+                names.unshared_parameters(description),
+                names.export_names(description),
+            )
 
     def decode_round(self, data: bytes) -> StoredRound[_Round]:
         with _parsing():
@@ -208,6 +214,7 @@ def _open_cut(
         vectors=vectors,
         buffers=buffers,
         unshared=run.unshared,
+        export_names=run.export_names,
     )
 
 

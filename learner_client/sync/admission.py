@@ -123,6 +123,7 @@ class Admission:
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to(tensors),
             frozen=frozen_to(x for x in link.identity.frozen if x.name not in names),
+            export_names_json=link.identity.export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),

@@ -25,12 +25,14 @@ class Identity:
         run_id: the run to join. Empty accepts any run.
         labels: key-value metadata for operators.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
+        export_names: the model's `ExportNames` as JSON, which a new run keeps.
     """
 
     learner_id: str
     run_id: str = ""
     labels: dict[str, str] = field(default_factory=dict)
     frozen: tuple[FrozenTensor, ...] = ()
+    export_names: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,6 +17,7 @@ from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import UID_KEY, new_uid
+from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Incarnation
@@ -246,7 +247,7 @@ class JoinHandler:
                 lambda: layout_in(settings, tensors, request.layout_fingerprint)
             )
             self._check_fingerprint(request, layout)
-            await self._fix_layout(layout, frozen)
+            await self._fix_layout(layout, frozen, request.export_names_json)
             return shared
         if self._frozen is None:
             self._frozen = FrozenWeights(await runner.submit(self._store.read_run))
@@ -274,7 +275,7 @@ class JoinHandler:
                 "on both sides",
             )
 
-    async def _fix_layout(self, layout: Layout, frozen: list[FrozenTensor]) -> None:
+    async def _fix_layout(self, layout: Layout, frozen: list[FrozenTensor], names: str) -> None:
         engine = self._engine
         if self._check_snapshots is not None:
             await self._check_snapshots()
@@ -282,6 +283,7 @@ class JoinHandler:
         description: RunDescription = {
             UID_KEY: self.origin.run_uid,
             **describe_frozen(frozen),
+            **({EXPORT_NAMES_KEY: names} if names else {}),
             "layout": layout_description(layout),
         }
         engine.fragments.check_serving()  # or no learner could upload the initial weights

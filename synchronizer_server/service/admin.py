@@ -8,7 +8,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.wire import tensors_to
-from decoupled_diloco.storage.store_format import unshared_parameters
+from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
 from synchronizer_server.leader.engine import Engine
@@ -98,6 +98,7 @@ class AdminService(rpc.AdminServiceServicer):
             protocol_version=protocol,
             origin=self._joins.origin,
             unshared_parameters=unshared_parameters(description or {}),
+            export_names_json=export_names(description or {}),
             shard_addresses=engine.fragments.addresses,
         )
 

@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from click.testing import CliRunner
 from safetensors import safe_open
 from safetensors.torch import load_file, save, save_file
 from torch import nn
@@ -24,21 +23,17 @@ from decoupled_diloco.layout import Share, ranges_of
 from decoupled_diloco.storage import objects, records
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.values.urls import Url
-from diloco_fleet.commands.export import command
 from learner_client import Learner, load_published
 from learner_client.published import export, stored
 from synchronizer_server.store.envelope import decode_record, encode_record
-from tests.support.learner.published_kit import StoredRun, bits, synchronizer, tied_model
-
-
-def run_export(source, out, *options) -> str:
-    arguments = [str(source), "--out", str(out), *options]
-    return CliRunner().invoke(command, arguments, catch_exceptions=False).output
-
-
-def exported(source, out, *options) -> dict:
-    run_export(source, out, *options)
-    return bits(load_file(out / "model.safetensors"))
+from tests.support.learner.published_kit import (
+    StoredRun,
+    bits,
+    exported,
+    run_export,
+    synchronizer,
+    tied_model,
+)
 
 
 def contents(directory) -> dict:

@@ -26,6 +26,9 @@ SHARDED_SNAPSHOT_FORMAT: Final = 4
 Release 0.2.0 cannot restore such a snapshot, and this number makes it say so.
 """
 
+EXPORT_NAMES_KEY: Final = "export_names"
+"""Optional key in a run's description: the ``export_names_json`` of its first join."""
+
 RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT, SHARDED_SNAPSHOT_FORMAT)
 
 RUN_FILE: Final = "run.json"
@@ -147,3 +150,8 @@ def described_layout(layout: Mapping[str, Any]) -> Layout:
 def unshared_parameters(description: Mapping[str, Any]) -> tuple[str, ...]:
     """Names of the frozen parameters whose values the run does not hold."""
     return tuple(entry["name"] for entry in description.get("frozen", ()) if not entry["shared"])
+
+
+def export_names(description: Mapping[str, Any]) -> str:
+    """How exports name the model's tensors, as JSON; empty if the first learner did not say."""
+    return str(description.get(EXPORT_NAMES_KEY, ""))

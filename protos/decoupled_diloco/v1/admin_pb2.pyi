@@ -34,7 +34,7 @@ class GetRunRequest(_message.Message):
     newest_protocol_version: _builtins.int
     """Newest protocol version that the caller supports; 0 if it supports only the oldest."""
     lists_unshared: _builtins.bool
-    """True to have `unshared_parameters` filled in."""
+    """True to have `unshared_parameters` and `export_names_json` filled in."""
     def __init__(
         self,
         *,
@@ -65,12 +65,15 @@ class GetRunResponse(_message.Message):
     UNSHARED_PARAMETERS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    EXPORT_NAMES_JSON_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the layout; empty before the first learner has joined."""
     seeded: _builtins.bool
     """True once every fragment has a version."""
     protocol_version: _builtins.int
     """The negotiated protocol version, as in JoinResponse."""
+    export_names_json: _builtins.str
+    """JoinRequest.export_names_json of the run's first learner; only on request."""
     @_builtins.property
     def settings(self) -> _types_pb2.RunSettings:
         """Settings of the run."""
@@ -107,10 +110,11 @@ class GetRunResponse(_message.Message):
         unshared_parameters: _abc.Iterable[_builtins.str] | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         origin: _types_pb2.RunOrigin | None = ...,
+        export_names_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "export_names_json", b"export_names_json", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,6 +162,7 @@ class JoinRequest(_message.Message):
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
     RUN_UID_FIELD_NUMBER: _builtins.int
+    EXPORT_NAMES_JSON_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -191,6 +192,10 @@ class JoinRequest(_message.Message):
     """Newest protocol version that the learner supports; 0 if it supports only the oldest."""
     run_uid: _builtins.str
     """RunOrigin.run_uid of the run that the learner's state belongs to; empty accepts any."""
+    export_names_json: _builtins.str
+    """How exports name the model's tensors, as JSON that only learners and exports read. The run
+    keeps that of its first learner. Empty if the names are those of the parameters and buffers.
+    """
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -248,10 +253,11 @@ class JoinRequest(_message.Message):
         newest_protocol_version: _builtins.int = ...,
         frozen: _abc.Iterable[Global___FrozenTensor] | None = ...,
         run_uid: _builtins.str = ...,
+        export_names_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015

@@ -10,13 +10,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import torch
+from click.testing import CliRunner
+from safetensors.torch import load_file
 from torch import nn
 
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.values.versions import Version
+from diloco_fleet.commands.export import command
 from learner_client import ModuleParameters
+from learner_client.model.saved_forms import export_names_of
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.logs import at_once
@@ -33,6 +38,35 @@ def tied_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
     model[3].weight = model[0].weight
     model.scale = nn.Parameter(torch.randn(()))
     return model.to(dtype)
+
+
+def split_heads(_module, state, prefix, _metadata) -> None:
+    """Saves a fused projection of 2 groups of (2 query, 1 key, 1 value) heads as three tensors."""
+    for kind in ("weight", "bias"):
+        fused = state.pop(prefix + kind)
+        if hasattr(fused, "full_tensor"):
+            fused = fused.full_tensor()
+        heads = fused.reshape(2, 4, -1, *fused.shape[1:])
+        for name, part in (("q", heads[:, :2]), ("k", heads[:, 2]), ("v", heads[:, 3])):
+            state[f"{prefix}{name}.{kind}"] = part.reshape(-1, *fused.shape[1:]).contiguous()
+
+
+def fused_model(seed: int = 0) -> nn.Module:
+    """A model whose first layer is saved by `split_heads`."""
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(8, 24), nn.Linear(24, 8))
+    model[0].register_state_dict_post_hook(split_heads)
+    return model
+
+
+def run_export(source, out, *options) -> str:
+    arguments = [str(source), "--out", str(out), *options]
+    return CliRunner().invoke(command, arguments, catch_exceptions=False).output
+
+
+def exported(source, out, *options) -> dict:
+    run_export(source, out, *options)
+    return bits(load_file(out / "model.safetensors"))
 
 
 def bits(tensors) -> dict[str, tuple]:
@@ -65,7 +99,8 @@ class StoredRun:
         )
         self.store = DiskStore(path, store_scenario.RUN, background=at_once, **options)
         self.store.load()
-        self.store.open_run({"layout": layout_description(self.layout), **(described or {})})
+        described = {EXPORT_NAMES_KEY: export_names_of(self._parameters), **(described or {})}
+        self.store.open_run({"layout": layout_description(self.layout), **described})
         self.store.begin_term(1)
         self.states = states = {x.index: self._draw(x) for x in self.layout.fragments}
         self.record = dataclasses.replace(

@@ -1,0 +1,95 @@
+"""How a model names its tensors when it is saved, in a form that needs none of its code."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, Self
+
+from learner_client.model.recipes import Recipe, sources_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Adapter:
+    """A PEFT adapter: the contents of its ``adapter_config.json``, and its tensors by name."""
+
+    config: dict[str, Any]
+    tensors: dict[str, Recipe]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportNames:
+    """The differences between a model's saved forms and its parameters and buffers.
+
+    The run's first learner sends it, and the run's description keeps it.
+
+    Attributes:
+        removed: names of the parameters and buffers that ``state_dict()`` does not have as such.
+        added: the tensors that it has instead.
+        computed: names of its tensors that no recipe gives. Their sources are not ``removed``.
+        adapters: the PEFT adapters that are trained, by name.
+        state_dict_problem: why ``state_dict()`` could not be described, if so.
+        adapter_problem: why the adapters of a PEFT model could not be described, if so.
+    """
+
+    removed: list[str] = field(default_factory=list)
+    added: dict[str, Recipe] = field(default_factory=dict)
+    computed: list[str] = field(default_factory=list)
+    adapters: dict[str, Adapter] = field(default_factory=dict)
+    state_dict_problem: str = ""
+    adapter_problem: str = ""
+
+    def to_json(self) -> str:
+        """Returns the text that `from_json` reads; empty if there are no differences."""
+        values = {key: value for key, value in asdict(self).items() if value}
+        return json.dumps(values, separators=(",", ":")) if values else ""
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        """Reads what `to_json` wrote. Unknown keys are ignored.
+
+        Raises:
+            ValueError: the text is not such a description.
+        """
+        try:
+            values = json.loads(text or "{}")
+            return cls(
+                removed=[str(name) for name in values.get("removed", ())],
+                added=_recipes(values.get("added", {})),
+                computed=[str(name) for name in values.get("computed", ())],
+                adapters={
+                    name: Adapter(config=dict(x["config"]), tensors=_recipes(x["tensors"]))
+                    for name, x in values.get("adapters", {}).items()
+                },
+                state_dict_problem=str(values.get("state_dict_problem", "")),
+                adapter_problem=str(values.get("adapter_problem", "")),
+            )
+        except (AttributeError, KeyError, TypeError, RecursionError) as error:
+            raise ValueError(repr(error)) from error
+
+    @classmethod
+    def combined(cls, parts: Sequence[ExportNames]) -> Self:
+        """Returns the description of a model whose parts, such as pipeline stages, may overlap."""
+        adapters: dict[str, Adapter] = {}
+        for part in parts:
+            for name, adapter in part.adapters.items():
+                whole = adapters.setdefault(name, Adapter(config=adapter.config, tensors={}))
+                whole.tensors.update(adapter.tensors)
+        adapter_problem = max(part.adapter_problem for part in parts)
+        state_dict_problem = max(part.state_dict_problem for part in parts)
+        described = [] if state_dict_problem else parts
+        return cls(
+            removed=sorted({name for part in described for name in part.removed}),
+            added={name: recipe for part in described for name, recipe in part.added.items()},
+            computed=sorted({name for part in described for name in part.computed}),
+            adapters={} if adapter_problem else adapters,
+            state_dict_problem=state_dict_problem,
+            adapter_problem=adapter_problem,
+        )
+
+
+def _recipes(values: dict[str, Recipe]) -> dict[str, Recipe]:
+    for recipe in values.values():
+        sources_of(recipe)
+    return values

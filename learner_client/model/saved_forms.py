@@ -1,0 +1,219 @@
+"""Finds out how ``state_dict()`` and PEFT would save a model, without reading any of its values.
+
+Their code runs on meta tensors of the whole shapes. It therefore needs no memory, and hooks that
+would gather a DTensor start no collective.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from learner_client.errors import some_of
+from learner_client.model.export_names import Adapter, ExportNames
+from learner_client.model.module_buffers import persistent_buffers
+from learner_client.model.parameters import ModuleParameters, Parameters, plain_name
+from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
+
+_LOG = logging.getLogger("learner_client")
+
+_MAX_JSON_BYTES: Final = 1 << 20
+"""The description shares the join's message of 4 MiB with the list of tensors."""
+
+_PEFT_PREFIX: Final = "base_model.model."
+
+
+def describe_names(model: nn.Module, merged_buffers: Collection[str] = ()) -> ExportNames:
+    """Describes the saved forms of a model. A failure is recorded in the result, and not raised.
+
+    Args:
+        model: the model or this rank's part of it, without DDP's wrapper.
+        merged_buffers: names of the buffers that are trained, and so belong into an adapter.
+    """
+    names = ExportNames()
+    # Both run the user's code in a way that it may not expect, which must not prevent training.
+    try:
+        if any(map(_customizes_state_dict, model.modules())):
+            names = _describe_state_dict(model)
+    except Exception as error:
+        _LOG.debug("state_dict() cannot be described for exports", exc_info=True)
+        names = ExportNames(state_dict_problem=repr(error)[:200])
+    try:
+        return dataclasses.replace(names, adapters=_describe_adapters(model, merged_buffers))
+    except Exception as error:
+        _LOG.debug("the adapter cannot be described for exports", exc_info=True)
+        return dataclasses.replace(names, adapter_problem=repr(error)[:200])
+
+
+def export_names_of(parameters: Parameters) -> str:
+    """Returns the JSON for the join of a module or an island; empty for other ``Parameters``."""
+    if isinstance(parameters, ModuleParameters):
+        names = describe_names(parameters.module)
+    else:
+        names = getattr(parameters, "export_names", ExportNames())
+    if len(text := names.to_json()) <= _MAX_JSON_BYTES:
+        return text
+    problem = f"its description exceeds {_MAX_JSON_BYTES >> 20} MiB"
+    return ExportNames(
+        state_dict_problem=problem, adapter_problem=problem if names.adapters else ""
+    ).to_json()
+
+
+def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
+    """Returns parameters and persistent buffers by plain name; a tied one under each name."""
+    parameters = model.named_parameters(remove_duplicate=False)
+    found = {plain_name(name): parameter for name, parameter in parameters}
+    tensors: dict[str, Tensor] = {**found, **persistent_buffers(model)}
+    return {name: x for name, x in tensors.items() if not nn.parameter.is_lazy(x)}
+
+
+def _stand_ins(recorder: RecipeRecorder, tensors: Mapping[str, Tensor]) -> dict[int, Tensor]:
+    """Returns a stand-in by the id of each tensor. A tied tensor has its first name."""
+    first_names = {id(tensor): name for name, tensor in reversed(list(tensors.items()))}
+    return {key: recorder.stand_in(name, tensors[name]) for key, name in first_names.items()}
+
+
+# -- state_dict() ---------------------------------------------------------------------------------
+
+
+def _customizes_state_dict(module: nn.Module) -> bool:
+    return bool(module._state_dict_hooks) or any(
+        getattr(getattr(module, name), "__func__", None) is not getattr(nn.Module, name)
+        for name in ("state_dict", "_save_to_state_dict")
+    )
+
+
+def _describe_state_dict(model: nn.Module) -> ExportNames:
+    recorder, tensors = RecipeRecorder(), _tensors_of(model)
+    with _standing_in(model, _stand_ins(recorder, tensors)), torch.no_grad(), recorder:
+        state = model.state_dict()
+    kept: set[str] = set()
+    added, computed = {}, []
+    for key, value in state.items():
+        if not isinstance(value, Tensor):
+            continue
+        name, recipe = plain_name(key), recorder.recipe_of(value)
+        if recipe is None:
+            computed.append(name)
+            kept |= recorder.sources_of(value)
+        elif isinstance(recipe, str) and tensors[recipe] is tensors.get(name):
+            kept.add(name)
+        else:
+            added[name] = recipe
+    removed = [name for name in tensors if name not in kept]
+    return ExportNames(removed=removed, added=added, computed=computed)
+
+
+@contextlib.contextmanager
+def _standing_in(model: nn.Module, stand_ins: Mapping[int, Tensor]) -> Iterator[None]:
+    """Swaps a model's tensors for stand-ins, and leaves out the hooks that precede ``state_dict``.
+
+    Those hooks cannot name tensors. They only have side effects, such as FSDP's resharding.
+    """
+    with contextlib.ExitStack() as undo:
+        for module in list(model.modules()):
+            attributes = vars(module)
+            swapped: dict[str, object] = {
+                key: {name: stand_ins.get(id(x), x) for name, x in attributes[key].items()}
+                for key in ("_parameters", "_buffers")
+                if key in attributes
+            }
+            swapped["_state_dict_pre_hooks"] = {}
+            undo.callback(attributes.update, {key: attributes.get(key, {}) for key in swapped})
+            attributes.update(swapped)
+        yield
+
+
+# -- PEFT -----------------------------------------------------------------------------------------
+
+
+def _describe_adapters(model: nn.Module, merged_buffers: Collection[str]) -> dict[str, Adapter]:
+    """Returns the trained adapters; none unless a PEFT model holds all that is trained."""
+    if (peft := sys.modules.get("peft")) is None:
+        return {}
+    tensors = _tensors_of(model)
+    candidates = (
+        x for x in model.modules() if isinstance(x, peft.PeftModel) or "peft_config" in vars(x)
+    )
+    if (tuned := next(candidates, None)) is None:
+        return {}
+    inner = _tensors_of(tuned)
+    learned = {id(x) for name, x in tensors.items() if x.requires_grad or name in merged_buffers}
+    learned |= {id(x) for x in _running_statistics(tuned)}
+    if not learned <= set(map(id, inner.values())):
+        raise ValueError("the model trains tensors outside of its PEFT model")
+    recorder = RecipeRecorder()
+    stand_ins = _stand_ins(recorder, tensors)
+    state = {name: stand_ins[id(tensor)] for name, tensor in inner.items()}
+    saved = {
+        name: _saved_by_peft(peft, tuned, name, state, recorder) for name in _configs_of(tuned)
+    }
+    used = {
+        name: {id(tensors[source]) for recipe in recipes.values() for source in sources_of(recipe)}
+        for name, recipes in saved.items()
+    }
+    # PEFT does not save what was unfrozen by hand, but it loads any tensor of the model.
+    unsaved = learned.difference(*used.values())
+    extra = {name: recorder.recipe_of(state[name]) for name, x in inner.items() if id(x) in unsaved}
+    prefix = "" if isinstance(tuned, peft.PeftModel) else _PEFT_PREFIX
+    return {
+        name: Adapter(
+            config=_config_of(tuned, name),
+            tensors={prefix + key: recipe for key, recipe in (recipes | extra).items() if recipe},
+        )
+        for name, recipes in saved.items()
+        if used[name] & learned
+    }
+
+
+def _saved_by_peft(
+    peft: Any,  # noqa: ANN401 - an optional library
+    tuned: nn.Module,
+    name: str,
+    state: Mapping[str, Tensor],
+    recorder: RecipeRecorder,
+) -> dict[str, Recipe]:
+    # "auto" would ask the Hub whether the embeddings were resized. Trained ones are added anyway.
+    with torch.no_grad(), recorder:
+        saved = peft.get_peft_model_state_dict(
+            tuned, dict(state), adapter_name=name, save_embedding_layers=False
+        )
+    recipes = {plain_name(key): recorder.recipe_of(value) for key, value in saved.items()}
+    if computed := [key for key, recipe in recipes.items() if recipe is None]:
+        raise ValueError(f"PEFT computes {some_of(computed)} when it saves")
+    return {key: recipe for key, recipe in recipes.items() if recipe is not None}
+
+
+def _running_statistics(model: nn.Module) -> Iterator[Tensor]:
+    for module in model.modules():
+        if getattr(module, "track_running_stats", False):
+            yield from module.buffers(recurse=False)
+
+
+def _configs_of(tuned: Any) -> Mapping[str, Any]:  # noqa: ANN401 - a model of PEFT
+    return dict(tuned.peft_config)
+
+
+def _config_of(tuned: Any, name: str) -> dict[str, Any]:  # noqa: ANN401 - a model of PEFT
+    """Returns the configuration as ``save_pretrained`` completes it."""
+    config = _configs_of(tuned)[name].to_dict() | {"inference_mode": True}
+    base = tuned.get_base_model() if hasattr(tuned, "get_base_model") else tuned
+    config["base_model_name_or_path"] = (
+        config.get("base_model_name_or_path") or vars(base).get("name_or_path") or None
+    )
+    if config.get("task_type") is None:
+        # FSDP2 gives a module a class of its own.
+        kind = next(x for x in type(base).__mro__ if not x.__module__.startswith("torch.dist"))
+        config["auto_mapping"] = {
+            "base_model_class": kind.__name__,
+            "parent_library": kind.__module__,
+        }
+    return dict(json.loads(json.dumps(config, default=sorted)))

@@ -1,0 +1,180 @@
+"""Chooses the tensors of an export and their names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any, Final, Literal
+
+import torch
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.errors import some_of
+from learner_client.model.export_names import ExportNames
+from learner_client.model.recipes import Recipe, evaluate, sources_of
+from learner_client.model.safetensors_io import Entry
+from learner_client.published.model import PublishedModel
+
+Names = Literal["auto", "adapter", "state-dict", "parameters"]
+"""The names in an export. ``auto`` is ``adapter`` for a PEFT model, and else ``state-dict``."""
+
+_FOLDER_NAME: Final = re.compile(r"\w[\w .+-]*")
+_THROUGH_THE_MODEL: Final = "load the run into the model with load_published, and save it yourself"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Contents:
+    """The contents of one folder of an export.
+
+    Attributes:
+        entries: its tensors, which are read on demand.
+        folder: its name below the export's directory; empty for that directory.
+        adapter_config: the contents of ``adapter_config.json``; None for a whole model.
+        lacking: names of the tensors that belong into it, but that the run does not hold.
+        notes: sentences for the user about what is missing, each with its remedy.
+    """
+
+    entries: list[Entry]
+    folder: str = ""
+    adapter_config: dict[str, Any] | None = None
+    lacking: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+def contents_of(
+    model: PublishedModel, names: Names = "auto", *, as_float32: bool = False
+) -> list[Contents]:
+    """Returns the folders of an export: one, unless several adapters are trained.
+
+    Raises:
+        UsageError: CONFIG_CONFLICT if ``names`` is ``adapter`` and the run describes none.
+        DilocoError: MALFORMED if the run's description of its names is invalid.
+    """
+    tensors = _Tensors(model, as_float32)
+    with _reading_description():
+        described = ExportNames.from_json("" if names == "parameters" else model.export_names)
+        if described.adapters and names in ("auto", "adapter"):
+            return _adapters(tensors, described)
+    if names == "adapter":
+        why = described.adapter_problem or "it trains none, or was begun by an earlier release"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the run has no PEFT adapter ({why}); leave out --names, or {_THROUGH_THE_MODEL}",
+        )
+    with _reading_description():
+        return [_whole_model(model, tensors, described)]
+
+
+class _Tensors:
+    """The parameters and buffers that a run holds, and the entries that recipes make of them."""
+
+    def __init__(self, model: PublishedModel, as_float32: bool) -> None:
+        self.held = {entry.name: entry for entry in _held_by(model, as_float32)}
+        self.parameters = [spec.name for spec in model.layout.tensors]
+        self._casts = not as_float32
+        # The parts of a fused tensor follow each other, so it is read once.
+        self._load = lru_cache(maxsize=1)(lambda name: self.held[name].load())
+
+    def entries(self, recipes: Mapping[str, Recipe]) -> tuple[list[Entry], list[str]]:
+        """Returns the entries that can be made, and the names of those that lack a source."""
+        entries, lacking = [], []
+        for name, recipe in recipes.items():
+            if all(source in self.held for source in sources_of(recipe)):
+                blank = evaluate(recipe, self._blank, casts=self._casts)
+                load = partial(evaluate, recipe, self._load, casts=self._casts)
+                entries.append(Entry(name, tuple(blank.shape), blank.dtype, load))
+            else:
+                lacking.append(name)
+        return entries, lacking
+
+    def _blank(self, name: str) -> torch.Tensor:
+        return torch.empty(self.held[name].shape, dtype=self.held[name].dtype, device="meta")
+
+
+def _held_by(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
+    for spec in model.layout.tensors:
+        dtype = torch.float32 if as_float32 else getattr(torch, spec.dtype)
+        for name in (spec.name, *spec.aliases):
+            yield Entry(name, spec.shape, dtype, partial(model.parameter, spec, dtype))
+    for name, tensor in sorted(model.buffers.items()):
+        dtype = torch.float32 if as_float32 and tensor.is_floating_point() else tensor.dtype
+        yield Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
+
+
+def _whole_model(model: PublishedModel, tensors: _Tensors, described: ExportNames) -> Contents:
+    gone = {*described.removed, *described.added}
+    added, unmade = tensors.entries(described.added)
+    lacking, notes = [], []
+    for kind, names in (
+        ("frozen parameters", [name for name in model.unshared if name not in gone]),
+        ("buffers", [name for name in model.omitted_buffers if name not in gone]),
+        ("tensors", unmade),
+    ):
+        if names:
+            lacking += names
+            notes.append(
+                f"not included: the {kind} {some_of(names)}; build the model as the learners do, "
+                "then load this export with load_state_dict(strict=False)"
+            )
+    if described.computed:
+        notes.append(
+            f"state_dict() computes {some_of(described.computed)}, so the export holds the "
+            f"parameters behind them instead; for the exact tensors, {_THROUGH_THE_MODEL}"
+        )
+    if described.state_dict_problem:
+        notes.append(
+            f"the learners could not describe state_dict() ({described.state_dict_problem}), so "
+            f"the tensors have the parameters' names; for other names, {_THROUGH_THE_MODEL}"
+        )
+    if described.adapter_problem or (not described.adapters and _looks_like_peft(tensors)):
+        why = described.adapter_problem or "the run does not describe one"
+        notes.append(
+            f"this is not an adapter that PEFT can load ({why}); to get one, {_THROUGH_THE_MODEL}"
+        )
+    kept = [entry for name, entry in tensors.held.items() if name not in gone]
+    return Contents(entries=kept + added, lacking=lacking, notes=notes)
+
+
+def _looks_like_peft(tensors: _Tensors) -> bool:
+    """Recognizes the PEFT models of runs that an earlier release began."""
+    return any(name.startswith("base_model.model.") for name in tensors.parameters)
+
+
+def _adapters(tensors: _Tensors, described: ExportNames) -> list[Contents]:
+    recipes = [recipe for x in described.adapters.values() for recipe in x.tensors.values()]
+    used = {name for recipe in recipes for name in sources_of(recipe)}
+    folders = []
+    for name, adapter in described.adapters.items():
+        # Beside others, an adapter gets a folder of its name, as from save_pretrained.
+        folder = "" if name == "default" or len(described.adapters) == 1 else name
+        if folder and not _FOLDER_NAME.fullmatch(folder):
+            raise ValueError(f"adapter {name[:80]!r} cannot name a folder")
+        entries, lacking = tensors.entries(adapter.tensors)
+        contents = Contents(entries=entries, folder=folder, adapter_config=adapter.config)
+        if lacking:
+            contents.notes.append(
+                f"not included: the adapter's frozen tensors {some_of(lacking)}, which the run "
+                f"does not hold; for a complete adapter, {_THROUGH_THE_MODEL}"
+            )
+        folders.append(contents)
+    if others := [name for name in tensors.parameters if name not in used]:
+        folders[0].notes.append(
+            f"not included: {some_of(others)}, which were frozen when the run began; if they were "
+            "trained later, export with --names state-dict"
+        )
+    return folders
+
+
+@contextmanager
+def _reading_description() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, TypeError, IndexError, RuntimeError) as error:
+        raise DilocoError(
+            Reason.MALFORMED,
+            f"the run's description of its tensor names cannot be used ({str(error)[:200]}); "
+            "export with the learners' release, or with --names parameters",
+        ) from error

@@ -1,0 +1,111 @@
+"""The export of a PEFT model is an adapter that gives the learners' model."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from transformers import AutoModelForCausalLM, GPT2Config
+
+from tests.support.learner.published_kit import StoredRun, bits, run_export
+
+peft = pytest.importorskip("peft", reason="`make test-lowest` installs none")
+
+TOKENS = torch.arange(8)[None]
+
+
+def base_model():
+    torch.manual_seed(0)
+    config = GPT2Config(
+        n_layer=2, n_head=2, n_embd=8, vocab_size=32, n_positions=16, tie_word_embeddings=False
+    )
+    return AutoModelForCausalLM.from_config(config).eval()
+
+
+def lora(**options):
+    defaults = {"r": 2, "target_modules": ["c_attn", "c_fc"], "fan_in_fan_out": True}
+    return peft.LoraConfig(**defaults | options)
+
+
+def export(tmp_path, model, *options) -> str:
+    run = StoredRun(tmp_path / "store", model, strategy="sub-tensor", num_fragments=2)
+    run.advance(3).store.close()
+    return run_export(tmp_path / "store", tmp_path / "out", *options)
+
+
+def assert_loads_as(folder, model) -> None:
+    expected = model.eval()(TOKENS).logits
+    assert not torch.equal(base_model()(TOKENS).logits, expected)
+    loaded = peft.PeftModel.from_pretrained(base_model(), folder)
+    assert torch.equal(loaded(TOKENS).logits, expected)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        lora(task_type="CAUSAL_LM"),
+        lora(use_dora=True),
+        lora(modules_to_save=["lm_head"]),
+        peft.IA3Config(target_modules=["c_fc"], feedforward_modules=["c_fc"], fan_in_fan_out=True),
+    ],
+    ids=["lora", "dora", "modules_to_save", "ia3"],
+)
+def test_export_equals_save_pretrained(tmp_path, config):
+    model = peft.get_peft_model(base_model(), config)
+    assert "not included" not in export(tmp_path, model, "--max-shard-size", "100")
+    model.save_pretrained(tmp_path / "own")
+
+    def read(folder):
+        config = json.loads((folder / "adapter_config.json").read_text())
+        config["target_modules"].sort()
+        return config, bits(load_file(folder / "adapter_model.safetensors"))
+
+    assert read(tmp_path / "out") == read(tmp_path / "own")
+    assert_loads_as(tmp_path / "out", model)
+
+
+def test_adapter_has_a_layer_that_was_unfrozen_by_hand(tmp_path):
+    model = peft.get_peft_model(base_model(), lora())
+    model.get_base_model().transformer.ln_f.requires_grad_(True)
+    export(tmp_path, model)
+    assert_loads_as(tmp_path / "out", model)
+
+
+def test_adapter_is_found_inside_a_wrapper_and_beside_a_frozen_one(tmp_path):
+    model = peft.get_peft_model(base_model(), lora(), adapter_name="policy")
+    model.add_adapter("reference", lora())
+    model.set_adapter("policy")
+    export(tmp_path, nn.ModuleDict({"model": torch.compile(model, backend="eager")}))
+    assert_loads_as(tmp_path / "out", model)
+
+
+def test_adapter_of_a_transformers_model_loads(tmp_path):
+    model = base_model()
+    model.add_adapter(lora())
+    export(tmp_path, model)
+    assert_loads_as(tmp_path / "out", model)
+
+
+def test_further_trained_adapters_get_folders(tmp_path):
+    model = peft.get_peft_model(base_model(), lora())
+    model.add_adapter("other", lora(r=3))
+    model.base_model.set_adapter(["default", "other"])
+    export(tmp_path, model)
+    for name, folder in (("default", tmp_path / "out"), ("other", tmp_path / "out/other")):
+        model.set_adapter(name)
+        assert_loads_as(folder, model)
+
+
+@pytest.mark.parametrize("kind", ["value head", "prompt tuning", "asked for"])
+def test_model_that_is_no_adapter_keeps_all_trained_tensors(tmp_path, kind):
+    prompt = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    model = peft.get_peft_model(base_model(), prompt if kind == "prompt tuning" else lora())
+    if kind == "value head":
+        model = nn.ModuleDict({"model": model, "value": nn.Linear(8, 1)})
+    output = export(tmp_path, model, *(["--names", "state-dict"] if kind == "asked for" else []))
+    assert ("load_published" in output) == (kind != "asked for")
+    trained = {name: x for name, x in model.named_parameters() if x.requires_grad}
+    assert bits(load_file(tmp_path / "out/model.safetensors")) == bits(trained)
