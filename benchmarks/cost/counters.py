@@ -12,6 +12,11 @@ def peak_memory(pid: int) -> int:
     return 1024 * _field(pid, "status", "VmHWM")
 
 
+def resident_memory(pid: int) -> int:
+    """The bytes that are resident now."""
+    return 1024 * _field(pid, "status", "VmRSS")
+
+
 def written_to_disk(pid: int) -> int:
     """Bytes of pages written to files, through any call or mapping. A tmpfs does not count."""
     return _field(pid, "io", "write_bytes")

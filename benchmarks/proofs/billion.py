@@ -1,4 +1,4 @@
-"""Trains a billion parameters on four shards with limited memory, kills one, and exports.
+"""Trains a billion parameters on four ranks and four shards, kills a shard, and exports.
 
 It also takes a snapshot, and restores that into three shards with empty stores.
 """
@@ -8,10 +8,11 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -20,6 +21,7 @@ from typing import Any, Final
 import click
 
 from benchmarks.cost.counters import peak_memory
+from benchmarks.island.launch import rank_variables
 from benchmarks.sharded.fleet import LEADER, Fleet, Place, on_loopback
 from benchmarks.sharded.limits import check_room, memory_limit, prefer_for_oom_kill
 from benchmarks.sharded.llama import llama, num_parameters
@@ -34,7 +36,9 @@ SYNCS: Final = 3
 SHARD_BYTES: Final = 5 * 10**9
 LEADER_BYTES: Final = 5 * 10**8
 VICTIM: Final = "shard-2"
-LEARNER: Final = "learner"
+RANKS: Final = tuple(f"rank-{x}" for x in range(4))
+RANK_BYTES: Final = 2 * 10**9
+"""The most that a rank may take beyond its part of the model and an idle torch process."""
 LIGHT: Final = "light-client"
 _DISK_BYTES_PER_PARAMETER: Final = 32.0
 """The stores, the snapshot, the export, and the export's temporary file."""
@@ -53,9 +57,20 @@ def run_flags(fragments: int) -> list[str]:
 def memory_needed(size: int, fragments: int) -> float:
     """Estimates the bytes of all processes together.
 
-    The shards hold 12.5 bytes per parameter and the learner 6. The rounds in flight add buffers.
+    The shards hold 12.5 bytes per parameter and the island 6. The rounds in flight add buffers.
     """
-    return 1.2e9 + size * (18.5 + 85 / fragments)
+    return 2.2e9 + size * (18.5 + 85 / fragments)
+
+
+def idle_torch_bytes() -> int:
+    """Returns the resident memory of a process that has imported torch and done nothing else."""
+    command = [sys.executable, "-u", "-c", "import torch; print(); input()"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        num_bytes = peak_memory(process.pid)
+        process.communicate(b"\n")
+    return num_bytes
 
 
 def limited_places(stack: ExitStack, num_shards: int) -> list[Place]:
@@ -83,32 +98,38 @@ class Proof:
     def __init__(self, stack: ExitStack, millions: float, fragments: int) -> None:
         self._stack, self._fragments = stack, fragments
         self._fleet = fleet = Fleet(stack, limited_places(stack, SHARDS), run_flags(fragments))
-        self._learner, self._light = (
-            fleet.start(name, [module, fleet.answers_of(name), fleet.address, str(millions), *more])
-            for name, module, *more in (
-                (LEARNER, "benchmarks.sharded.learner"),
-                (LIGHT, "benchmarks.sharded.light_clients", "1"),
+        run = fleet.address, str(millions)
+        self._ranks = [
+            fleet.start(
+                name,
+                ["benchmarks.sharded.rank", fleet.answers_of(name), *run],
+                prefix=["env", *(f"{k}={v}" for k, v in variables.items())],
             )
+            for name, variables in zip(RANKS, rank_variables(len(RANKS)), strict=True)
+        ]
+        self._light = fleet.start(
+            LIGHT, ["benchmarks.sharded.light_clients", fleet.answers_of(LIGHT), *run, "1"]
         )
         self.peaks: dict[str, int] = {}
         self._cpu_s_before_kill = 0.0
 
     def join(self) -> None:
-        """Joins the learner, which uploads the model, and then the light client."""
-        for what, client in (
-            ("Starting, and the learner's upload and first download,", self._learner),
-            ("The light client's first download", self._light),
+        """Joins the island, which uploads the model, and then the light client."""
+        for what, clients in (
+            ("Starting, and the island's upload and first download,", self._ranks),
+            ("The light client's first download", [self._light]),
         ):
             began = time.monotonic()
-            self._fleet.ask([client], "join")
+            self._fleet.ask(clients, "join")
             print(f"{what} took {time.monotonic() - began:.1f} s.")
 
-    def train(self) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-        """Runs the syncs; returns the journal's rounds and the learner's answer."""
+    def train(self) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+        """Runs the syncs; returns the journal's rounds and each rank's answer."""
         fleet, marks = self._fleet, [self._mark()]
         total = SYNCS * self._fragments
         killed_after = total // 2
-        self._learner.order("train")
+        for rank in self._ranks:
+            rank.order("train")
         self._light.order(f"{10 * total} {total}")  # a round that pulls again uses another step
         for last in range(self._fragments, total + 1, self._fragments):
             if last - self._fragments < killed_after <= last:
@@ -116,7 +137,7 @@ class Proof:
                 self._restart_victim()
             self._wait_for_round(last)
             marks.append(self._mark())
-        fleet.wait(lambda: bool(self._learner.answers() and self._light.answers()))
+        fleet.wait(lambda: all(x.answers() for x in (*self._ranks, self._light)))
         self._wait_for_snapshot()
         fleet.settle()
         self.peaks |= {name: peak_memory(x.pid) for name, x in fleet.processes.items()}
@@ -130,10 +151,10 @@ class Proof:
             [name, *(f"{b[name] - a[name]:.2f}" for a, b in pairwise(marks))] for name in marks[0]
         ]
         print(markdown_table(["", *(f"sync {1 + x}" for x in range(SYNCS))], rows))
-        return rounds, self._learner.answers()[0]
+        return rounds, [x.answers()[0] for x in self._ranks]
 
-    def export(self) -> int:
-        """Ends the servers and exports their store; returns the elements that the learner holds."""
+    def export(self) -> dict[str, int]:
+        """Ends the servers and exports their store; returns the elements that the island holds."""
         fleet, began = self._fleet, time.monotonic()
         for name in (LIGHT, LEADER, *fleet.shards):
             fleet.kill(name)
@@ -144,12 +165,14 @@ class Proof:
         self._run("diloco export", ["diloco_fleet.cli", "export", str(fleet.store), *flags])
         seconds = time.monotonic() - began
         print(f"The stores hold {stored / 1e9:.1f} GB. Exporting them took {seconds:.1f} s.\n")
-        return int(fleet.ask([self._learner], str(out))[0]["num_equal"])
+        answers = fleet.ask(self._ranks, str(out))
+        return {key: sum(x[key] for x in answers) for key in answers[0]}
 
     def restore(self) -> list[str]:
         """Restores the snapshot into empty stores; returns the digests that the shards serve."""
         fleet = self._fleet
-        fleet.kill(LEARNER)
+        for name in RANKS:
+            fleet.kill(name)
         shutil.rmtree(fleet.store)
         places, began = limited_places(self._stack, RESTORED_SHARDS), time.monotonic()
         snapshots, num_earlier = (
@@ -204,8 +227,9 @@ def judge(
     *,
     peaks: Mapping[str, int],
     rounds: list[dict[str, Any]],
-    trained: Mapping[str, Any],
-    num_equal: int,
+    idle_bytes: int,
+    trained: Sequence[Mapping[str, Any]],
+    num_equal: Mapping[str, int],
     restored: list[str],
 ) -> dict[str, bool]:
     """Returns each claim about ``size`` parameters and ``total`` rounds, and whether it holds."""
@@ -214,16 +238,24 @@ def judge(
     shard = max(v for k, v in peaks.items() if k.startswith("shard"))
     steps = [x["global_step"] for x in rounds]
     participation = sum(len(x["contributors"]) for x in rounds) / (2 * len(rounds))
+    rank = (
+        max(peaks[k] - x["model_bytes"] for k, x in zip(RANKS, trained, strict=True)) - idle_bytes
+    )
+    applied, cosines = min(x["global_step"] for x in trained), [x["cosine"] for x in trained]
     return {
+        f"the largest rank took {rank / 1e9:.2f} GB beyond its model and an idle torch process of "
+        f"{idle_bytes / 1e9:.2f} GB": rank <= RANK_BYTES,
         f"the largest shard took {shard / 1e9:.2f} GB": shard < SHARD_BYTES,
         f"the leader took {leader / 1e9:.2f} GB": leader < LEADER_BYTES,
         f"rounds 1 to {total} were each published once": steps == list(range(1, total + 1)),
         f"participation was {participation:.3f}": participation == 1,
-        f"the learner applied round {trained['global_step']}": trained["global_step"] == total,
-        f"every matrix followed the learner's work, with a cosine of {trained['cosine']:.2f} or "
-        "more": trained["cosine"] > 0.5,
-        f"{num_equal:,} of {size:,} exported parameters have the bits of the learner's published "
-        "copy": num_equal == size,
+        f"every rank applied round {applied}": applied == total,
+        f"every matrix followed each rank's work, with a cosine of {min(cosines):.2f} or more": all(
+            x > 0.5 for x in cosines
+        ),
+        f"{num_equal['published']:,} of {size:,} exported parameters lie in fragments with the "
+        "digest of the island's published copy": num_equal["published"] == size,
+        f"{num_equal['model']:,} round to the bits that the ranks hold": num_equal["model"] == size,
         f"{RESTORED_SHARDS} new shards serve the bits of round {total - 1}": dict(
             enumerate(restored)
         )
@@ -257,7 +289,8 @@ def main(millions: float, fragments: int) -> None:
     print(
         f"{size:,} parameters in Llama's shapes, with an embedding of "
         f"{' x '.join(f'{x:,}' for x in tensors[0].shape)}, on {os.cpu_count()} cores.\n"
-        f"One learner with a bf16 model and one light client; {' '.join(run_flags(fragments))}"
+        f"One island of {len(RANKS)} ranks with a bf16 model under FSDP2, and one light client; "
+        f"{' '.join(run_flags(fragments))}"
     )
     with ExitStack() as stack:
         proof = Proof(stack, millions, fragments)
@@ -272,6 +305,7 @@ def main(millions: float, fragments: int) -> None:
         SYNCS * fragments,
         peaks=proof.peaks,
         rounds=rounds,
+        idle_bytes=idle_torch_bytes(),
         trained=trained,
         num_equal=num_equal,
         restored=restored,

@@ -13,17 +13,21 @@ import torch
 from safetensors.torch import save_file
 
 from benchmarks.harness.released import ROOT
-from benchmarks.proofs.billion import judge
-from benchmarks.sharded.learner import build_model, count_equal
+from benchmarks.proofs.billion import RANKS, judge
 from benchmarks.sharded.limits import check_room, memory_limit, resource_limit
-from benchmarks.sharded.llama import llama, num_parameters
+from benchmarks.sharded.llama import EMBEDDING, llama, num_parameters
 from benchmarks.sharded.measurements import WARM_UPS, Case, Costs, costs
+from benchmarks.sharded.rank import count_held, count_published, empty_model
 from benchmarks.speed.sharding import Report
 from benchmarks.speed.wire_stubs import prepare
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import copy_digest
 from learner_client.model.parameters import ModuleParameters
+
+PEAKS = {"leader": 1, "shard-0": 1} | dict.fromkeys(RANKS, 2 * 10**9 + 12)
+RANK = {"global_step": 2, "cosine": 1.0, "model_bytes": 5}
 
 
 def test_default_model_has_a_billion_parameters_and_llamas_embedding():
@@ -32,16 +36,23 @@ def test_default_model_has_a_billion_parameters_and_llamas_embedding():
     assert tensors[0].shape == (128_256, 2048)
 
 
-def test_one_changed_bit_of_an_export_is_counted(tmp_path):
+def test_one_changed_bit_of_an_export_is_noticed(tmp_path):
     tensors = llama(0.1)
-    model, layout = build_model(tensors), layout_in(RunSettings(strategy="sub-tensor"), tensors)
-    published = [torch.empty(x.num_elements) for x in layout.fragments]
-    for fragment, vector in zip(layout.fragments, published, strict=True):
-        ModuleParameters(model).read_fragment(fragment, vector)
-    save_file(model.float().state_dict(), tmp_path / "model.safetensors")
-    assert count_equal(tmp_path, layout, published) == num_parameters(tensors)
-    published[1].view(torch.int32)[-1] ^= 1
-    assert count_equal(tmp_path, layout, published) == num_parameters(tensors) - 1
+    size, layout = num_parameters(tensors), layout_in(RunSettings(strategy="sub-tensor"), tensors)
+    model, digests = empty_model(tensors).to_empty(device="cpu").float(), {}
+    state = {name: x.normal_() for name, x in model.state_dict().items()}
+    for fragment in layout.fragments:
+        ModuleParameters(model).read_fragment(fragment, out := torch.empty(fragment.num_elements))
+        digests[fragment] = copy_digest(out.numpy().data.cast("B"))
+    halves = [{k: v.chunk(2)[rank].bfloat16() for k, v in state.items()} for rank in (0, 1)]
+    save_file(state, tmp_path / "model.safetensors")
+    assert count_published(tmp_path, digests) == size
+    assert [count_held(tmp_path, halves[rank], rank) for rank in (0, 1)] == [size // 2] * 2
+    halves[1][EMBEDDING].view(torch.int16)[0, 0] ^= 1
+    assert count_held(tmp_path, halves[1], 1) == size // 2 - 1
+    state[EMBEDDING].view(torch.int32)[0, 0] ^= 1
+    save_file(state, tmp_path / "model.safetensors")
+    assert count_published(tmp_path, digests) == size - layout.fragments[0].num_elements
 
 
 def test_prepared_ranges_hold_the_values_of_the_whole_payload():
@@ -78,8 +89,9 @@ def test_machine_without_room_is_refused(tmp_path, needs, what):
 @pytest.mark.parametrize(
     "change",
     [
-        {"peaks": {"leader": 5e8, "shard-0": 1}},
-        {"peaks": {"leader": 1, "shard-0": 1, "shard-2, until it was killed": 5e9}},
+        {"peaks": PEAKS | {"leader": 5e8}},
+        {"peaks": PEAKS | {"rank-3": 2 * 10**9 + 13}},
+        {"peaks": PEAKS | {"shard-2, until it was killed": 5e9}},
         {"rounds": [{"global_step": 1, "fragment": 0, "digest": "d", "contributors": "ab"}] * 2},
         {
             "rounds": [
@@ -87,21 +99,23 @@ def test_machine_without_room_is_refused(tmp_path, needs, what):
                 for x in (1, 2)
             ]
         },
-        {"trained": {"global_step": 1, "cosine": 1.0}},
-        {"trained": {"global_step": 2, "cosine": float("nan")}},
+        {"trained": [RANK] * 3 + [RANK | {"global_step": 1}]},
+        {"trained": [RANK] * 3 + [RANK | {"cosine": float("nan")}]},
         {"restored": ["e"]},
-        {"peaks": {"leader": 1, "restored leader": 10**9, "shard-0": 1}},
-        {"num_equal": 9},
+        {"peaks": PEAKS | {"restored leader": 10**9}},
+        {"num_equal": {"published": 9, "model": 10}},
+        {"num_equal": {"published": 10, "model": 9}},
     ],
 )
 def test_each_fault_breaks_one_claim_of_the_proof(change):
     sound = {
-        "peaks": {"leader": 1, "shard-0": 1},
+        "peaks": PEAKS,
+        "idle_bytes": 7,
         "rounds": [
             {"global_step": x, "fragment": 0, "digest": "d", "contributors": "ab"} for x in (1, 2)
         ],
-        "trained": {"global_step": 2, "cosine": 1.0},
-        "num_equal": 10,
+        "trained": [RANK] * 4,
+        "num_equal": {"published": 10, "model": 10},
         "restored": ["d"],
     }
     assert all(judge(10, 2, **sound).values())
@@ -133,4 +147,4 @@ def test_proof_holds_with_a_small_model():
     command = [sys.executable, "-m", "benchmarks.proofs.billion", "--millions=10", "--fragments=8"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert result.stdout.count("holds:") == 8
+    assert result.stdout.count("holds:") == 10

@@ -1,0 +1,1 @@
+"""The ranks of `make bench-island`, and how an island is started."""

@@ -1,0 +1,91 @@
+"""One rank of an FSDP2 job whose inner step is a sleep, as on a GPU. Needs nothing but torch.
+
+python -m benchmarks.island.rank ANSWERS SYSTEM HUB MILLIONS
+
+It writes its figures as one line of JSON to the file ANSWERS, and waits to be killed.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Final, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+from benchmarks.cost.counters import peak_memory, resident_memory
+from benchmarks.peers.job import TENSORS
+
+WARM_UP_SYNCS: Final = 1
+MEASURED_SYNCS: Final = 2
+_WIDTH: Final = 2048
+_STRIDE: Final = 12
+"""A step moves every 12th matrix."""
+_STEP_S_PER_PARAMETER: Final = 1e-9
+_MIN_STEP_S: Final = 0.02
+
+
+class Member(Protocol):
+    """A system's part in one rank. Creating it joins the run."""
+
+    def step(self) -> int:
+        """Ends an inner step; returns the full syncs that have been applied."""
+
+
+def sharded_model(millions: float) -> nn.Module:
+    """Returns equal fp32 matrices under FSDP2. No rank ever allocates a whole one."""
+    rows = max(dist.get_world_size(), round(millions * 1e6 / TENSORS / _WIDTH))
+    with torch.device("meta"):
+        model = nn.Sequential(*(nn.Linear(_WIDTH, rows, bias=False) for _ in range(TENSORS)))
+    fully_shard(model)
+    for shard in shards_of(model.to_empty(device="cpu")):
+        shard.normal_(0, 0.02)
+    return model
+
+
+def shards_of(model: nn.Module) -> list[torch.Tensor]:
+    """Returns this rank's part of each parameter."""
+    return [x.to_local().detach() for x in model.parameters() if isinstance(x, DTensor)]
+
+
+def measure(system: str, hub: str, millions: float) -> dict[str, float]:
+    """Returns peak bytes beyond the model per parameter, and CPU ns per parameter and full sync."""
+    module = importlib.import_module(f"benchmarks.island.with_{system}")
+    model = sharded_model(millions)
+    size, shards = sum(x.numel() for x in model.parameters()), shards_of(model)
+    noise = 1e-3 * torch.randn_like(shards[0])
+    with_model = resident_memory(os.getpid())
+    member: Member = module.Member(model, hub)
+    marks: dict[int, tuple[float, float]] = {}
+    training_s = in_step_s = 0.0
+    num_steps = 0
+    while WARM_UP_SYNCS + MEASURED_SYNCS not in marks:
+        began = time.thread_time()
+        for shard in shards[num_steps % _STRIDE :: _STRIDE]:
+            shard.add_(noise)
+        training_s += time.thread_time() - began
+        time.sleep(max(size * _STEP_S_PER_PARAMETER, _MIN_STEP_S))
+        dist.barrier()  # Stands for the collectives of training, which keep ranks together.
+        began = time.thread_time()
+        num_syncs = member.step()
+        in_step_s += time.thread_time() - began
+        num_steps += 1
+        marks.setdefault(num_syncs, (time.process_time() - training_s, in_step_s))
+    first, last = marks[WARM_UP_SYNCS], marks[WARM_UP_SYNCS + MEASURED_SYNCS]
+    cpu, step = (1e9 * (b - a) / MEASURED_SYNCS / size for a, b in zip(first, last, strict=True))
+    return {"memory": (peak_memory(os.getpid()) - with_model) / size, "cpu": cpu, "step": step}
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    figures = measure(sys.argv[2], sys.argv[3], float(sys.argv[4]))
+    Path(sys.argv[1]).write_text(json.dumps(figures) + "\n")
+    input()

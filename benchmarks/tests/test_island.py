@@ -1,0 +1,29 @@
+"""The verdicts of `make bench-island`, and its fleet at a small size."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.speed.island import LABELS, OURS, RANKS, TORCHFT, measure, report
+
+
+@pytest.mark.parametrize(("key", "bound"), [("memory", 0.35), ("cpu", 0.75), ("step", 0.5)])
+def test_one_busy_rank_misses_its_goal(key, bound):
+    single, share = dict.fromkeys(LABELS, 4.0), dict.fromkeys(LABELS, 1.0)
+    busy = share | {key: 4.1 * bound}
+    _, goals = report(
+        {
+            OURS: {1: [[single]], RANKS: [[share, share, busy, share]]},
+            TORCHFT: {1: [[single]], RANKS: [[single] * RANKS]},
+        }
+    )
+    assert ["missed" in x.row()[-1] for x in goals] == [x == key for x in LABELS]
+
+
+@pytest.mark.release
+def test_every_rank_of_a_small_island_measures_itself():
+    ranks = measure(OURS, 2, 5, Path())
+    assert len(ranks) == 2
+    assert all(x["memory"] > 0 and x["cpu"] > x["step"] > 0 for x in ranks)
