@@ -13,7 +13,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import secrets
+import threading
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +27,13 @@ logger = logging.getLogger(__name__)
 Blocks = Iterable[bytes | bytearray | memoryview]
 
 BLOCK_BYTES: Final = 1 << 23
+CHECK_WAIT_S: Final = 5.0
+"""Longest time for which `check_writable` delays a start."""
+
 _S3: Final = ("s3", "s3a")
+_PASSING_STATUSES: Final = frozenset({429, 500, 502, 503, 504})
+_MAX_ATTEMPTS: Final = 8
+_FIRST_BACKOFF_S: Final = 0.2
 _NO_CREDENTIALS: Final = {"NoCredentialsError", "PartialCredentialsError", "ProfileNotFound"}
 _UNREACHABLE: Final = {"ConnectionError", "TimeoutError", "HTTPClientError", "ClientError"}
 """Names of error classes in Python, botocore and aiohttp. Those libraries need not be installed."""
@@ -52,17 +60,32 @@ def require_backend(url: Url) -> None:
 def check_writable(folder: Url) -> None:
     """Writes and removes a small object, to reveal a misconfiguration before the first upload.
 
-    It raises only a `UsageError`. An outage is logged, because it must not keep a fleet from
-    restarting.
+    It raises only a `UsageError`, and returns within `CHECK_WAIT_S`. An outage is logged, because
+    it must not keep a fleet from restarting.
     """
-    probe = folder / f".write-test-{secrets.token_hex(8)}"
+    require_backend(folder)  # The slow import must not use up the wait.
+    checked: Future[None] = Future()
+
+    def check() -> None:
+        probe = folder / f".write-test-{secrets.token_hex(8)}"
+        try:
+            write(probe, [b"write test\n"], shown=folder)
+            remove([probe])
+        except DilocoError as error:
+            checked.set_exception(error)
+        else:
+            checked.set_result(None)
+
+    # An executor's thread would delay the exit of the process until the server answers.
+    threading.Thread(target=check, name="check-storage", daemon=True).start()
     try:
-        write(probe, [b"write test\n"], shown=folder)
-        remove([probe])
+        checked.result(CHECK_WAIT_S)
+    except TimeoutError:
+        logger.warning("%s has not answered within %g s; not waiting for it", folder, CHECK_WAIT_S)
     except UsageError:
         raise
     except DilocoError as error:
-        logger.warning("snapshots will fail until this is fixed: %s", error.message)
+        logger.warning("uploads will fail until this is fixed: %s", error.message)
 
 
 def sizes(folder: Url) -> dict[str, int]:
@@ -138,11 +161,9 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
         is_committed = True
 
     try:
-        for block in blocks:
-            view = memoryview(block).cast("B")
-            for start in range(0, len(view), BLOCK_BYTES):
-                with _errors(shown, "writing"):
-                    upload.file.write(view[start : start + BLOCK_BYTES])
+        for piece in _aligned(blocks):
+            with _errors(shown, "writing"):
+                upload.file.write(piece)
         with _errors(shown, "writing"):
             upload.file.close()
         yield commit
@@ -150,6 +171,26 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
         if not is_committed:
             with contextlib.suppress(Exception):  # The first error is the one to report.
                 upload.discard()
+
+
+def _aligned(blocks: Blocks) -> Iterator[memoryview]:
+    """Yields the content in pieces of `BLOCK_BYTES`; only the last may be shorter.
+
+    fsspec sends its whole buffer as one part when a write fills it. These pieces fill it to the
+    same size each time, and Cloudflare R2 refuses parts of different sizes.
+    """
+    pending = bytearray()
+    for block in blocks:
+        view = memoryview(block).cast("B")
+        while view:
+            room = BLOCK_BYTES - len(pending)
+            pending += view[:room]
+            view = view[room:]
+            if len(pending) == BLOCK_BYTES:
+                yield memoryview(pending)
+                pending = bytearray()
+    if pending:
+        yield memoryview(pending)
 
 
 class _ObjectUpload:
@@ -212,13 +253,22 @@ def _resolve(url: Url) -> tuple[Any, str]:
 
     options = {}
     if url.scheme in _S3:
-        # s3fs repeats failed requests itself. With botocore's five attempts for each of those, an
-        # unreachable server would be reported after minutes.
+        # s3fs repeats unanswered requests itself. With botocore's five attempts for each of those,
+        # an unreachable server would be reported after minutes.
         own = fsspec.config.conf.get("s3", {}).get("config_kwargs", {})
         options["config_kwargs"] = {"retries": {"total_max_attempts": 2}, **own}
     filesystem, path = fsspec.core.url_to_fs(url.text, **options)
     filesystem.invalidate_cache()  # Other processes write to the same folders.
+    if url.scheme in _S3:
+        filesystem.s3.meta.events.register("needs-retry.s3", _backoff_s, unique_id=__name__)
     return filesystem, path
+
+
+def _backoff_s(response: Any, attempts: int, **_: object) -> float | None:  # noqa: ANN401
+    """Tells botocore when to repeat a request that an overloaded server refused; None for never."""
+    if response is None or response[0].status_code not in _PASSING_STATUSES:
+        return None
+    return _FIRST_BACKOFF_S * 2.0 ** (attempts - 1) if attempts < _MAX_ATTEMPTS else None
 
 
 def _listing(folder: Url) -> list[dict[str, Any]]:
