@@ -10,12 +10,12 @@ from types import MappingProxyType
 from typing import Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.telemetry.stepping import clip, length, stepping_intervals, union
 from diloco_fleet.chaos.conductor import Conductor, Phase
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.scenario import Hypothesis
 from diloco_fleet.chaos.targets import is_learner
 from diloco_fleet.report.figures import Report, compute_report
-from diloco_fleet.report.goodput import clip, length, stepping_intervals, union
 from diloco_fleet.report.lineage import final_rounds, leaderships
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
@@ -156,6 +156,7 @@ def _within(metrics: RunMetrics, begin: float, end: float) -> RunMetrics:
             for name, steps in metrics.steps.items()
         },
         rounds=tuple(entry for entry in metrics.rounds if begin <= entry.time <= end),
+        summaries={},
     )
 
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from decoupled_diloco.telemetry.stepping import stepping_intervals
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.result import RESULT_NAME, Result
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.report.goodput import stepping_intervals
 from diloco_fleet.report.lineage import leaderships
 from diloco_fleet.report.plots import new_figure, plot_text, save_figure
 from diloco_fleet.report.records import RunMetrics

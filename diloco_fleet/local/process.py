@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -23,6 +24,7 @@ from decoupled_diloco.errors import (
     UsageError,
 )
 from decoupled_diloco.storage.files import storage_errors
+from decoupled_diloco.telemetry.segments import copy_to_segment
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
 from diloco_fleet.run_files import ProcessEntry
@@ -33,6 +35,9 @@ HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
 
 STABLE_S: Final = 30.0
 """A process that ran this long has its restart backoff reset."""
+
+LOG_BYTES: Final = 32 << 20
+"""Size at which a log is rotated. One earlier segment is kept."""
 
 _BACKOFF_FIRST_S = 0.5
 _TRIES_WITHOUT_A_STEP: Final = 2
@@ -207,9 +212,12 @@ class Process:
             return int(pipe.read() or reaper)
 
     def poll(self, now: float) -> bool:
-        """Checks whether the process has exited; returns True once per exit."""
+        """Checks whether the process has exited; returns True once per exit. Rotates its log."""
         if self._popen is None:
             return False
+        with suppress(OSError):  # A full disk must not stop the supervisor.
+            if self.spec.log.stat().st_size >= LOG_BYTES:
+                copy_to_segment(self.spec.log)
         exit_code = self._popen.poll()
         if exit_code is None:
             return False

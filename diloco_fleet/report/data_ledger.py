@@ -3,32 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundData:
-    """The data-lease counters in a round's journal line.
-
-    Attributes:
-        length: samples of one pass; 0 for data without an end.
-        issued: samples that were ever leased, each once per pass.
-        merged: of these, samples merged into every fragment.
-        leased: of these, samples on lease and not merged.
-        free: of these, samples that wait for a new holder.
-        returned: samples that were ever given back.
-        ranges: (epoch, start, stop) of the samples that this round finished merging.
-    """
-
-    length: int
-    issued: int
-    merged: int
-    leased: int
-    free: int
-    returned: int
-    ranges: tuple[tuple[int, int, int], ...]
+from decoupled_diloco.telemetry.records import RoundData
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,21 +36,6 @@ class DataLedger:
     unlisted: int
 
 
-def read_round_data(values: Mapping[str, Any]) -> RoundData:
-    """Reads the part of a round's line that is about leased data.
-
-    Raises:
-        KeyError, TypeError, ValueError: if the values are malformed.
-    """
-    return RoundData(
-        **{
-            name: int(values[name])
-            for name in ("length", "issued", "merged", "leased", "free", "returned")
-        },
-        ranges=tuple((int(e), int(start), int(stop)) for e, start, stop in values["ranges"]),
-    )
-
-
 def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
     """Sums the rounds of the final lineage, given in order; None if no data was leased."""
     lines = [line for line in rounds if line is not None]
@@ -87,7 +50,7 @@ def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
         open=last.leased + last.free,
         returned=last.returned,
         twice=_count_twice(listed),
-        skipped=max(abs(x.issued - x.merged - x.leased - x.free) for x in lines),
+        skipped=max(x.unaccounted for x in lines),
         unlisted=last.merged - sum(stop - start for _, start, stop in listed),
     )
 

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
+from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
+from decoupled_diloco.telemetry.waits import WaitTime
 from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.goodput import Stepping, measure_stepping
 from diloco_fleet.report.lineage import (
     LeaderChange,
-    final_rounds,
+    count_lost_rounds,
+    final_blocks,
     leader_changes,
     leaderships,
-    lost_rounds,
 )
-from diloco_fleet.report.records import Evaluation, Round, RunMetrics, Step
+from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
-from diloco_fleet.report.waiting import WaitTime, wait_times
+from diloco_fleet.report.waiting import wait_times
 from diloco_fleet.run_files import EVALUATOR, FLEET
 
 
@@ -54,7 +58,7 @@ class Report:
         tokens_merged: tokens in accepted contributions, each counted once per cycle of fragments.
         rounds: committed rounds on the final lineage, also one whose leader died between
             persisting it and writing its line.
-        rounds_lost: see ``lineage.lost_rounds``.
+        rounds_lost: see ``lineage.count_lost_rounds``.
         goodput: see ``goodput.measure_stepping``.
         uptime: see ``goodput.measure_stepping``.
         window_s: length of the window of goodput and uptime, seconds.
@@ -86,6 +90,7 @@ class Report:
         given_up: processes that failed and were not started again.
         warnings: see ``run_warnings.run_warnings``.
         num_fragments: fragments of the layout, P. A small model has fewer than are set.
+        has_learning_rates: whether any inner step recorded its learning rate.
     """
 
     run_id: str
@@ -125,6 +130,7 @@ class Report:
     given_up: tuple[str, ...] = ()
     warnings: tuple[RunWarning, ...] = ()
     num_fragments: int | None = None
+    has_learning_rates: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``report.json``."""
@@ -145,11 +151,10 @@ def compute_report(
     ``metrics`` holds the parsed journals, and ``num_learners`` is the planned number, M. The other
     arguments become the fields of `Report` that have their names.
     """
-    stepping = _stepping(metrics, num_learners)
-    terms = leaderships(metrics)
-    rounds = final_rounds(metrics.rounds, terms)
-    num_bytes = count_bytes(metrics.rounds)
-    tokens, layout = _tokens(metrics), _layout(metrics)
+    stepping = measure_stepping(metrics, num_learners)
+    rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
+    num_bytes = _count_bytes(metrics.round_blocks)
+    tokens, layout = sum(x.num_tokens for x in _steps(metrics)), _layout(metrics)
     seed, last = _first_and_last_evaluation(metrics.evaluations)
     restarts, warnings = count_restarts(metrics), run_warnings(metrics)
     return Report(
@@ -162,14 +167,14 @@ def compute_report(
         tokens=tokens,
         tokens_merged=round(sum(entry.tokens for entry in rounds) / max(layout[1], 1)),
         rounds=rounds[-1].global_step if rounds else 0,
-        rounds_lost=len(lost_rounds(metrics.rounds, terms, metrics.steps)),
+        rounds_lost=count_lost_rounds(metrics),
         goodput=stepping.goodput if stepping else None,
         uptime=stepping.uptime if stepping else None,
         window_s=stepping.window_s if stepping else None,
         participation=_participation(rounds),
         measured_h=_measured_h(rounds),
-        contributors_histogram=_histogram(rounds),
-        contributions=_contributions(rounds),
+        contributors_histogram=_totals(x.by_contributors for x in rounds),
+        contributions=_totals(x.contributions for x in rounds),
         bytes_per_parameter_per_sync=_bytes_per_parameter(sum(num_bytes), rounds, layout),
         bytes_up=num_bytes[0],
         bytes_down=num_bytes[1],
@@ -179,7 +184,7 @@ def compute_report(
         restarts=sum(restarts.values()),
         restarts_by_process=restarts,
         given_up=_given_up(metrics),
-        step_overhead=step_overhead(metrics.steps),
+        step_overhead=_step_overhead(metrics),
         tokens_per_second=_rate(tokens, stepping),
         data=compute_ledger(entry.data for entry in rounds),
         settings=settings,
@@ -187,30 +192,31 @@ def compute_report(
         problems=(*(str(x) for x in warnings if x.is_problem), *metrics.problems),
         warnings=warnings,
         num_fragments=layout[1] if layout[0] else None,
+        has_learning_rates=any(x.rates for x in _steps(metrics)),
     )
 
 
 def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:
     """Returns the mean loss of the first and of the last twentieth of the steps that have one."""
-    steps = [x for records in metrics.steps.values() for x in records if math.isfinite(x.loss)]
-    if not steps:
+    blocks = sorted((x for x in _steps(metrics) if x.num_losses), key=lambda x: x.time)
+    if not blocks:
         return None, None
-    losses = [step.loss for step in sorted(steps, key=lambda step: step.time)]
-    count = max(len(losses) // 20, 1)
-    return sum(losses[:count]) / count, sum(losses[-count:]) / count
+    count = max(sum(x.num_losses for x in blocks) // 20, 1)
+    return _mean_loss(blocks, count), _mean_loss(reversed(blocks), count)
 
 
-def _stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
-    return measure_stepping(
-        metrics.steps,
-        metrics.rounds,
-        num_learners=num_learners,
-        sessions=[mark.time for mark in metrics.marks_of(FLEET, "start")],
-    )
+def _mean_loss(blocks: Iterable[StepBlock], count: int) -> float:
+    """The mean over the first blocks that have at least ``count`` losses together."""
+    total, num_losses = 0.0, 0
+    for block in blocks:
+        total, num_losses = total + block.loss_sum, num_losses + block.num_losses
+        if num_losses >= count:
+            break
+    return total / num_losses
 
 
-def _tokens(metrics: RunMetrics) -> int:
-    return sum(step.num_tokens for records in metrics.steps.values() for step in records)
+def _steps(metrics: RunMetrics) -> Iterable[StepBlock]:
+    return (block for blocks in metrics.step_blocks.values() for block in blocks)
 
 
 def count_restarts(metrics: RunMetrics) -> dict[str, int]:
@@ -235,23 +241,26 @@ def _given_up(metrics: RunMetrics) -> tuple[str, ...]:
     return tuple(sorted(map(str, failed)))
 
 
-def step_overhead(steps: Mapping[str, Sequence[Step]]) -> StepOverhead | None:
-    """Computes the overhead over the inner steps of all learners; None without any."""
-    records = [step for learner in steps.values() for step in learner]
-    total_s = sum(step.step_s for step in records)
-    if not records or total_s <= 0.0:
+def _step_overhead(metrics: RunMetrics) -> StepOverhead | None:
+    total_s = sum(x.step_s for x in _steps(metrics))
+    if total_s <= 0.0:
         return None
-    overheads = sorted(step.overhead_s for step in records)
+    overheads = Counter(x.overhead_s for steps in metrics.steps.values() for x in steps)
+    for summary in metrics.summaries.values():
+        overheads.update(summary.overheads)
     return StepOverhead(
         median_s=percentile(overheads, 0.5),
         p99_s=percentile(overheads, 0.99),
-        share=sum(overheads) / total_s,
+        share=sum(x.overhead_s for x in _steps(metrics)) / total_s,
     )
 
 
-def percentile(ordered: Sequence[float], share: float) -> float:
-    """Returns the smallest of the sorted values that at least ``share`` of them do not exceed."""
-    return ordered[max(math.ceil(share * len(ordered)) - 1, 0)]
+def percentile(values: Sequence[float] | Counter[float], share: float) -> float:
+    """Returns the smallest of the values that at least ``share`` of them do not exceed."""
+    counts = Counter(values)
+    ordered = sorted(counts)
+    ranks = list(accumulate(counts[value] for value in ordered))
+    return ordered[bisect_left(ranks, math.ceil(share * ranks[-1]))]
 
 
 def _layout(metrics: RunMetrics) -> tuple[int, int]:
@@ -260,7 +269,8 @@ def _layout(metrics: RunMetrics) -> tuple[int, int]:
     if marks:
         values = marks[-1].values
         return int(values["num_parameters"]), int(values["num_fragments"])
-    return 0, len({entry.fragment for entry in metrics.rounds})
+    earlier = (fragment for x in metrics.summaries.values() for fragment in x.fragments)
+    return 0, len({*earlier, *(entry.fragment for entry in metrics.rounds)})
 
 
 def _first_and_last_evaluation(
@@ -271,34 +281,24 @@ def _first_and_last_evaluation(
     return seed, max(evaluations, key=lambda entry: entry.global_step, default=None)
 
 
-def _participation(rounds: Sequence[Round]) -> float | None:
-    num_live = _num_live(rounds)
-    return sum(len(entry.contributors) for entry in rounds) / num_live if num_live else None
+def _participation(rounds: Sequence[RoundBlock]) -> float | None:
+    num_live = sum(x.num_live for x in rounds)
+    return sum(x.contributions.total() for x in rounds) / num_live if num_live else None
 
 
-def _measured_h(rounds: Sequence[Round]) -> float | None:
-    weighted = [
-        (entry.measured_h, len(entry.contributors))
-        for entry in rounds
-        if entry.measured_h is not None and entry.contributors
-    ]
-    num_contributions = sum(count for _, count in weighted)
-    if not num_contributions:
-        return None
-    return sum(value * count for value, count in weighted) / num_contributions
+def _measured_h(rounds: Sequence[RoundBlock]) -> float | None:
+    count = sum(x.h_count for x in rounds)
+    return sum(x.h_sum for x in rounds) / count if count else None
 
 
-def _histogram(rounds: Sequence[Round]) -> dict[str, int]:
-    counts = Counter(len(entry.contributors) for entry in rounds)
-    return {str(number): counts[number] for number in sorted(counts)}
+def _totals(counters: Iterable[Counter[Any]]) -> dict[str, int]:
+    totals: Counter[Any] = Counter()
+    for counter in counters:
+        totals.update(counter)
+    return {str(key): count for key, count in sorted(totals.items()) if count}
 
 
-def _contributions(rounds: Sequence[Round]) -> dict[str, int]:
-    counts = Counter(learner for entry in rounds for learner in entry.contributors)
-    return dict(sorted(counts.items()))
-
-
-def count_bytes(rounds: Sequence[Round]) -> tuple[int, int]:
+def _count_bytes(rounds: Sequence[RoundBlock]) -> tuple[int, int]:
     """Returns the bytes up and down over all terms.
 
     Each round records the running totals of its term, so only the last round of each term counts.
@@ -313,16 +313,11 @@ def count_bytes(rounds: Sequence[Round]) -> tuple[int, int]:
     )
 
 
-def _num_live(rounds: Sequence[Round]) -> int:
-    """Live learners, summed over the rounds; each contributor counts as live."""
-    return sum(len({*entry.live, *entry.contributors}) for entry in rounds)
-
-
 def _bytes_per_parameter(
-    num_bytes: int, rounds: Sequence[Round], layout: tuple[int, int]
+    num_bytes: int, rounds: Sequence[RoundBlock], layout: tuple[int, int]
 ) -> float | None:
     num_parameters, num_fragments = layout
-    num_live = _num_live(rounds)
+    num_live = sum(x.num_live for x in rounds)
     if not (num_parameters and num_fragments and num_live):
         return None
     return num_bytes / (num_parameters / num_fragments * num_live)

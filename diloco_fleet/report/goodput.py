@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import statistics
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
 
-from diloco_fleet.report.records import Round, Step
-
-GAP_FACTOR: Final = 5.0
-"""A learner that ends no inner step for this many of its median steps was not stepping."""
-
-Interval = tuple[float, float]
+from decoupled_diloco.telemetry.stepping import Interval, clip, length, stepping_intervals, union
+from diloco_fleet.report.records import RunMetrics
+from diloco_fleet.run_files import FLEET
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,41 +29,29 @@ class Stepping:
     uptime: float
 
 
-def measure_stepping(
-    steps: Mapping[str, Sequence[Step]],
-    rounds: Sequence[Round],
-    *,
-    num_learners: int,
-    sessions: Sequence[float] = (),
-) -> Stepping | None:
-    """Computes goodput and uptime.
+def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
+    """Computes goodput and uptime of ``num_learners`` planned learners.
 
     The window runs from the start of the fleet's first inner step to the last committed round. A
     resumed run has one window per session, and the time between sessions does not count.
 
-    An inner step lasts from the end of the learner's previous step to its own end, including the
-    pause of ``--pace``. Two kinds of step count only their own ``step_s``, capped at the learner's
-    median step: the first after a process start, and one that follows a gap of more than
-    ``GAP_FACTOR`` median steps. Waiting thus does not count as stepping.
-
-    Args:
-        steps: step records of every learner.
-        rounds: committed rounds.
-        num_learners: planned learners, M.
-        sessions: unix times at which the fleet was started.
+    A summary keeps only a learner's longest gaps between steps. The others still lower the goodput,
+    but not the uptime.
 
     Returns:
         The figures; None where no learner stepped before a committed round.
     """
-    intervals = {learner: stepping_intervals(records) for learner, records in steps.items()}
-    window_s = stepping_s = covered_s = 0.0
-    for window in _windows(intervals, rounds, sessions):
-        inside = [clip(spans, window) for spans in intervals.values()]
+    intervals = [_intervals(metrics, learner) for learner in metrics.learners]
+    window_s = covered_s = 0.0
+    stepping_s = -sum(summary.bridged_s for summary in metrics.summaries.values())
+    for window in _windows(intervals, metrics):
+        inside = [clip(spans, window) for spans in intervals]
         window_s += window[1] - window[0]
         stepping_s += sum(length(spans) for spans in inside)
         covered_s += length(union([span for spans in inside for span in spans]))
     if window_s <= 0.0:
         return None
+    stepping_s = max(stepping_s, 0.0)
     return Stepping(
         window_s=window_s,
         stepping_s=stepping_s,
@@ -77,31 +60,16 @@ def measure_stepping(
     )
 
 
-def stepping_intervals(records: Sequence[Step]) -> list[Interval]:
-    """Returns the time that one learner spent in inner steps, as disjoint sorted intervals."""
-    if not records:
-        return []
-    median_s = statistics.median(record.step_s for record in records)
-    spans: list[Interval] = []
-    previous: Step | None = None
-    for record in records:
-        reach_s = min(record.step_s, median_s)
-        if previous is not None and previous.process_run == record.process_run:
-            since_s = record.time - previous.time
-            if 0.0 <= since_s <= GAP_FACTOR * median_s:
-                reach_s = since_s
-        spans.append((record.time - reach_s, record.time))
-        previous = record
-    return union(spans)
+def _intervals(metrics: RunMetrics, learner: str) -> list[Interval]:
+    summary = metrics.summary_of(learner)
+    recent = stepping_intervals(metrics.steps.get(learner, ()), summary.last_step)
+    return union([*summary.stepping, *recent])
 
 
-def _windows(
-    intervals: Mapping[str, Sequence[Interval]],
-    rounds: Sequence[Round],
-    sessions: Sequence[float],
-) -> list[Interval]:
-    begins = sorted(span[0] for spans in intervals.values() for span in spans)
-    commits = sorted(entry.time for entry in rounds)
+def _windows(intervals: Sequence[Sequence[Interval]], metrics: RunMetrics) -> list[Interval]:
+    begins = sorted(span[0] for spans in intervals for span in spans)
+    commits = sorted(entry.time for entry in metrics.round_blocks)
+    sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
     bounds = [float("-inf"), *sorted(sessions)[1:], float("inf")]
     windows = []
     for start, stop in pairwise(bounds):
@@ -110,25 +78,3 @@ def _windows(
         if first is not None and last_index >= 0 and commits[last_index] > first:
             windows.append((first, commits[last_index]))
     return windows
-
-
-def union(spans: Sequence[Interval]) -> list[Interval]:
-    """Returns the union of intervals as disjoint sorted ones."""
-    merged: list[Interval] = []
-    for begin, end in sorted(spans):
-        if merged and begin <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(merged[-1][1], end))
-        elif end > begin:
-            merged.append((begin, end))
-    return merged
-
-
-def clip(spans: Sequence[Interval], window: Interval) -> list[Interval]:
-    """Returns the parts of intervals that lie in a window."""
-    cut = [(max(begin, window[0]), min(end, window[1])) for begin, end in spans]
-    return [(begin, end) for begin, end in cut if end > begin]
-
-
-def length(spans: Sequence[Interval]) -> float:
-    """Returns the total length of disjoint intervals, in seconds."""
-    return sum(end - begin for begin, end in spans)

@@ -7,13 +7,18 @@ final lineage, whenever they were written.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from typing import TypeVar
 
+from decoupled_diloco.telemetry.blocks import RoundBlock
+from decoupled_diloco.telemetry.records import Applied
 from decoupled_diloco.values.versions import DigestKind
-from diloco_fleet.report.records import Applied, Round, RunMetrics, Step
+from diloco_fleet.report.records import Round, RunMetrics, Step
 from diloco_fleet.run_files import FLEET, is_synchronizer
+
+Rounds = TypeVar("Rounds", Round, RoundBlock)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,26 +86,32 @@ def final_rounds(rounds: Iterable[Round], terms: Sequence[Leadership]) -> list[R
         rounds: committed rounds, those of one term in the order in which they were written.
         terms: the terms of the run.
     """
-    limits: dict[int, int] = {entry.term: entry.global_step for entry in terms}
-    kept: list[Round] = []
-    for entry in sorted(rounds, key=lambda entry: entry.term):
-        for term in [term for term in limits if term <= entry.term]:
-            _cut(kept, limits.pop(term))
-        _cut(kept, entry.global_step - 1)
-        kept.append(entry)
-    for limit in limits.values():
-        _cut(kept, limit)
-    return kept
+    return [entry for entry, limit in _with_limits(rounds, terms) if entry.global_step <= limit]
 
 
-def _cut(rounds: list[Round], limit: int) -> None:
-    """Drops the rounds beyond a global step."""
-    while rounds and rounds[-1].global_step > limit:
-        rounds.pop()
+def final_blocks(blocks: Iterable[RoundBlock], terms: Sequence[Leadership]) -> list[RoundBlock]:
+    """Like `final_rounds`, for blocks of rounds."""
+    return [x.until(limit) for x, limit in _with_limits(blocks, terms) if x.first_step <= limit]
+
+
+def _with_limits(rounds: Iterable[Rounds], terms: Sequence[Leadership]) -> list[tuple[Rounds, int]]:
+    """Returns the rounds in order, each with the highest global step that later ones leave."""
+    ordered, later = sorted(rounds, key=lambda x: x.term), sorted(terms, key=lambda x: x.term)
+    limits, limit = [], sys.maxsize
+    for entry in reversed(ordered):
+        while later and later[-1].term > entry.term:
+            limit = min(limit, later.pop().global_step)
+        limits.append(limit)
+        first_step = entry.first_step if isinstance(entry, RoundBlock) else entry.global_step
+        limit = min(limit, first_step - 1)
+    return list(zip(ordered, reversed(limits), strict=True))
 
 
 def lost_rounds(
-    rounds: Sequence[Round], terms: Sequence[Leadership], steps: Mapping[str, Sequence[Step]]
+    rounds: Sequence[Round],
+    terms: Sequence[Leadership],
+    steps: Mapping[str, Sequence[Step]],
+    head: int = 0,
 ) -> set[tuple[int, int]]:
     """Returns the rounds that a learner applied and that are not on the final lineage.
 
@@ -112,16 +123,16 @@ def lost_rounds(
         rounds: committed rounds.
         terms: the terms of the run.
         steps: step records of every learner.
+        head: a global step that the final lineage is known to reach.
 
     Returns:
         Pairs of term and global step.
     """
     final = {entry.global_step: entry for entry in final_rounds(rounds, terms)}
-    head = max([*final, *(entry.global_step for entry in terms)], default=0)
+    head = max([head, *final, *(entry.global_step for entry in terms)])
 
     def is_lost(applied: Applied) -> bool:
-        later = [entry.global_step for entry in terms if entry.term > applied.term]
-        if applied.global_step > min([head, *later]):
+        if applied.global_step > _last_surviving(applied.term, terms, head):
             return True
         if (record := final.get(applied.global_step)) is None:
             return False
@@ -138,6 +149,32 @@ def lost_rounds(
     }
 
 
+def count_lost_rounds(metrics: RunMetrics) -> int:
+    """Counts the `lost_rounds` of a whole run.
+
+    A summary keeps no digests, so its rounds count only if a later term discarded them.
+    """
+    terms = leaderships(metrics)
+    final = final_blocks(metrics.round_blocks, terms)
+    head = max([0, *(x.global_step for x in final), *(x.global_step for x in terms)])
+    applied: dict[int, tuple[int, ...]] = {}
+    for summary in metrics.summaries.values():
+        for term, ends in summary.applied.items():
+            applied[term] = applied.get(term, ()) + ends
+    discarded = {
+        term: range(max(min(ends), _last_surviving(term, terms, head) + 1), max(ends) + 1)
+        for term, ends in applied.items()
+    }
+    recent = lost_rounds(metrics.rounds, terms, metrics.steps, head)
+    num_others = sum(step not in discarded.get(term, ()) for term, step in recent)
+    return num_others + sum(map(len, discarded.values()))
+
+
+def _last_surviving(term: int, terms: Sequence[Leadership], head: int) -> int:
+    """The highest global step of a term that can be on the final lineage."""
+    return min([head, *(entry.global_step for entry in terms if entry.term > term)])
+
+
 def _kind_of(digest: str) -> DigestKind:
     try:
         return DigestKind.of(bytes.fromhex(digest))
@@ -151,12 +188,15 @@ def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:
     The first term after a start of the fleet does not count, because no failover happened.
     """
     sessions = [mark.time for mark in metrics.marks_of(FLEET, "start")]
+    blocks, terms = metrics.round_blocks, leaderships(metrics)
     changes = []
-    for previous, entry in pairwise(leaderships(metrics)):
-        if any(previous.time < time <= entry.time for time in sessions):
+    for index, entry in enumerate(terms):
+        before = [x.time for x in blocks if x.term < entry.term]
+        after = [x.first_time for x in blocks if x.term == entry.term]
+        # The newest lines of a journal may have a term's rounds without its beginning.
+        previous = terms[index - 1].time if index else max(before, default=None)
+        if previous is None or any(previous < time <= entry.time for time in sessions):
             continue
-        before = [x.time for x in metrics.rounds if x.term < entry.term]
-        after = [x.time for x in metrics.rounds if x.term == entry.term]
         since = max(
             [*before, *(time for time in sessions if time < entry.time)], default=entry.time
         )

@@ -1,18 +1,21 @@
-"""Plots a run's training losses, evaluations and restarts against the global step."""
+"""Plots a run's losses, restarts and learning rates against the global step."""
 
 from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 from collections.abc import Sequence
-from itertools import groupby
+from dataclasses import replace
+from itertools import accumulate, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from decoupled_diloco.storage.files import write_atomically
+from decoupled_diloco.telemetry.blocks import StepBlock, condensed
+from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.text import printable
-from diloco_fleet.report.goodput import GAP_FACTOR
-from diloco_fleet.report.records import RunMetrics, Step
+from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import FLEET
 
 if TYPE_CHECKING:
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
 _MAX_POINTS: Final = 2000
 _SMOOTHING_WINDOW_SHARE: Final = 0.02
 _MIN_SMOOTHING_WINDOW: Final = 5
+_MAX_SMOOTHING_WINDOW: Final = 1000
 _BREAK: Final = (math.nan, math.nan)
 
 
@@ -37,6 +41,22 @@ def plot_losses(metrics: RunMetrics, path: Path, *, title: str) -> None:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     save_figure(draw_losses(metrics, title), path)
+
+
+def draw_learning_rates(metrics: RunMetrics, title: str) -> Figure:
+    """Returns the figure of ``learning_rate.png``, with one line per learner that has rates."""
+    figure = new_figure(9, 3.5)
+    axes = figure.subplots()
+    for learner, blocks in metrics.step_blocks.items():
+        # A block keeps its lowest and highest rate, so a repeated warm-up stays visible.
+        joined = condensed([replace(block) for block in blocks if block.rates])
+        if points := [(block.global_step, rate) for block in joined for rate in block.rates]:
+            axes.plot(*zip(*points, strict=True), label=plot_text(learner), linewidth=1, alpha=0.8)
+    axes.set(xlabel="global step", ylabel="inner learning rate", title=plot_text(title))
+    axes.set_ylim(bottom=0.0)
+    axes.grid(visible=True, alpha=0.3)
+    axes.legend(loc="upper right", fontsize="small")
+    return figure
 
 
 def new_figure(width: float, height: float) -> Figure:
@@ -77,8 +97,8 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     else:
         axes = rows = figure.subplots()
     evaluations = [entry for entry in metrics.evaluations if math.isfinite(entry.loss)]
-    has_losses = any(math.isfinite(x.loss) for steps in metrics.steps.values() for x in steps)
-    for learner, steps in sorted(metrics.steps.items()):
+    has_losses = any(x.num_losses for steps in metrics.step_blocks.values() for x in steps)
+    for learner, steps in metrics.step_blocks.items():
         points = loss_curve(steps) if has_losses or evaluations else _step_curve(steps)
         axes.plot(*zip(*points, strict=True), label=plot_text(learner), linewidth=1.0, alpha=0.8)
     if evaluations:
@@ -101,9 +121,10 @@ def draw_losses(metrics: RunMetrics, title: str) -> Figure:
     return figure
 
 
-def _step_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
+def _step_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     """Returns (global step, inner steps so far) points, at most about 2000 of them."""
-    points = [(float(step.global_step), float(count)) for count, step in enumerate(steps, 1)]
+    counts = accumulate(x.count for x in steps)
+    points = [(float(x.global_step), float(n)) for x, n in zip(steps, counts, strict=True)]
     return points[:: max(1, len(points) // _MAX_POINTS)] or [_BREAK]
 
 
@@ -121,18 +142,20 @@ def _draw_restarts(axes: Axes, rows: Axes, restarts: Sequence[tuple[int, str]]) 
     rows.grid(visible=True, alpha=0.3)
 
 
-def loss_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
+def loss_curve(steps: Sequence[StepBlock]) -> list[tuple[float, float]]:
     """Returns (global step, loss) points of a trailing mean, at most about 2000 of them.
 
     A NaN point breaks the line at a long pause and at a process restart, where the mean also
     resets. Steps without a finite loss are skipped and do not break the line.
     """
-    known = [step for step in steps if math.isfinite(step.loss)]
+    known = [step for step in steps if step.num_losses]
     if not known:
         return [_BREAK]
-    width = max(_MIN_SMOOTHING_WINDOW, round(len(known) * _SMOOTHING_WINDOW_SHARE))
-    stride = max(1, len(known) // _MAX_POINTS)
-    longest_s = GAP_FACTOR * statistics.median(step.step_s for step in known)
+    num_losses = sum(step.num_losses for step in known)
+    width = round(num_losses * _SMOOTHING_WINDOW_SHARE)
+    width = min(max(width, _MIN_SMOOTHING_WINDOW), _MAX_SMOOTHING_WINDOW)
+    stride = max(1, num_losses // _MAX_POINTS)
+    longest_s = GAP_FACTOR * statistics.median(step.step_s / step.count for step in known)
     points: list[tuple[float, float]] = []
     for _, group in groupby(known, key=lambda step: step.process_run):
         points += [_BREAK] if points else []
@@ -141,23 +164,28 @@ def loss_curve(steps: Sequence[Step]) -> list[tuple[float, float]]:
 
 
 def _process_run_curve(
-    steps: Sequence[Step], width: int, stride: int, longest_s: float
+    steps: Sequence[StepBlock], width: int, stride: int, longest_s: float
 ) -> list[tuple[float, float]]:
     points = []
-    window_sum = 0.0
-    for index, step in enumerate(steps):
-        window_sum += step.loss
-        if index >= width:
-            window_sum -= steps[index - width].loss
-        stood_still = index > 0 and step.time - steps[index - 1].time > longest_s
+    window: deque[StepBlock] = deque()
+    loss_sum, num_losses, num_unplotted = 0.0, 0, stride
+    for step in steps:
+        stood_still = bool(window) and step.time - window[-1].time > longest_s * step.count
+        window.append(step)
+        loss_sum, num_losses = loss_sum + step.loss_sum, num_losses + step.num_losses
+        while num_losses - window[0].num_losses >= width:
+            oldest = window.popleft()
+            loss_sum, num_losses = loss_sum - oldest.loss_sum, num_losses - oldest.num_losses
         if stood_still:
             points.append(_BREAK)
-        if stood_still or index % stride == 0 or index == len(steps) - 1:
-            points.append((float(step.global_step), window_sum / min(index + 1, width)))
+        num_unplotted += step.num_losses
+        if stood_still or num_unplotted >= stride or step is steps[-1]:
+            points.append((float(step.global_step), loss_sum / num_losses))
+            num_unplotted = 0
     return points
 
 
 def global_step_at(metrics: RunMetrics, time: float) -> int:
     """Returns the global step that had been committed at a unix time."""
-    committed = [entry.global_step for entry in metrics.rounds if entry.time <= time]
+    committed = [entry.global_step for entry in metrics.round_blocks if entry.time <= time]
     return committed[-1] if committed else 0

@@ -9,10 +9,11 @@ from datetime import UTC, datetime
 from typing import Final
 
 from decoupled_diloco.storage.files import write_file
+from decoupled_diloco.telemetry.stepping import GAP_FACTOR
+from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
 from diloco_fleet.report.data_ledger import DataLedger
 from diloco_fleet.report.figures import Report
-from diloco_fleet.report.goodput import GAP_FACTOR
 from diloco_fleet.report.markdown import code_span, escaped
 from diloco_fleet.run_files import RunFiles
 
@@ -51,6 +52,10 @@ _DEFINITIONS: Final = f"""\
   on lease, or waited for a new holder, when the run ended. Samples that a learner gave back, since
   it died or left, are trained by another one; at most these were trained by two.
 - **restarts**: processes that the supervisor started again.
+
+Every figure covers the whole run. In a long run, all but the newest lines of each journal are
+summarized. For those, digests are not compared, and only a learner's {MAX_GAPS:,} longest gaps
+lower the uptime.
 """
 
 
@@ -83,6 +88,7 @@ def markdown(report: Report) -> str:
         _problems(report),
         markdown_table(("figure", "value"), [(k, escaped(v)) for k, v in _figures(report)]),
         "![Losses](loss.png)\n",
+        "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
         _contributions(report),
         _waits(report),
         _leadership(report),
@@ -238,7 +244,7 @@ def _leadership(report: Report) -> str:
 
 
 def _clock(time: float) -> str:
-    return datetime.fromtimestamp(time, UTC).strftime("%H:%M:%S")
+    return datetime.fromtimestamp(time, UTC).strftime("%Y-%m-%d %H:%M:%S")
 
 
 def _problems(report: Report) -> str:

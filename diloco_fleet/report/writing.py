@@ -9,7 +9,7 @@ from typing import Final
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.local.settings import TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.report.figures import Report, compute_report, training_losses
-from diloco_fleet.report.plots import plot_losses
+from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.report.sample import sample_text
 from diloco_fleet.report.text import write_report
@@ -17,20 +17,23 @@ from diloco_fleet.run_files import FLEET, RunFiles
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
 
+MAX_LINES: Final = 20_000
+"""Journal lines that a report holds in memory. It summarizes the older ones."""
+
 _PROMPT: Final = "The "
 _SAMPLE_TOKENS: Final = 300
 _SAMPLE_TOKENS_OF_LARGE_MODELS: Final = 40
 
 
 def make_report(files: RunFiles) -> Report:
-    """Computes the report of a run and writes ``report.json``, ``report.md`` and ``loss.png``.
+    """Computes the report of a run and writes ``report.json``, ``report.md`` and its plots.
 
     Raises:
         UsageError: CONFIG_INVALID for a damaged ``config.toml``.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     resolved = resolve({}, {}, files.config, default_run_id=files.root.name)
-    metrics = read_metrics(files.metrics)
+    metrics = read_metrics(files.metrics, MAX_LINES)
     run = resolved.run.value
     report = compute_report(
         metrics,
@@ -51,7 +54,10 @@ def make_report(files: RunFiles) -> Report:
             ),
         )
     write_report(files, report)
-    plot_losses(metrics, files.root / "loss.png", title=f"run {run.run_id}")
+    title = f"run {run.run_id}"
+    plot_losses(metrics, files.root / "loss.png", title=title)
+    if report.has_learning_rates:
+        save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
     return report
 
 

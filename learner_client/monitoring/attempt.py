@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.telemetry.segments import end_of, read_range
 
 _READ_BYTES: Final = 65536
 _TAIL_LINES: Final = 25
@@ -50,9 +50,9 @@ class Attempt:
 
     def __init__(self, log: Path | None, journal: Path | None) -> None:
         self._log = log
-        self._log_start = _size(log) if log is not None else 0
+        self._log_start = end_of(log) if log is not None else 0
         self._journal = journal
-        self._journal_start = _size(journal) if journal is not None else 0
+        self._journal_start = end_of(journal) if journal is not None else 0
 
     def progress(self) -> AttemptProgress:
         """Returns the progress according to the first and last journal lines of this run."""
@@ -61,11 +61,12 @@ class Attempt:
         head = _records(_read(self._journal, self._journal_start, from_end=False))
         tail = _records(_read(self._journal, self._journal_start, from_end=True))
         steps = [x.get("local_step", 0) for x in (*head, *tail) if x.get("kind") == "step"]
+        first_step = steps[0] if head and steps else 1  # Rotation may have removed the head.
         ends = [x for x in tail if x.get("kind") in {"joined", "stop"}]
         last = ends[-1] if ends else {}
         return AttemptProgress(
             joined=bool(steps) or any(x.get("kind") == "joined" for x in (*head, *tail)),
-            num_steps=max(steps[-1] - steps[0], 0) + 1 if steps else 0,
+            num_steps=max(steps[-1] - first_step, 0) + 1 if steps else 0,
             finished=bool(last.get("finished")),
             drained=bool(last.get("draining")),
         )
@@ -104,22 +105,10 @@ def _tail_of(output: str) -> list[str]:
     return (lines[:end] or lines)[-_TAIL_LINES:]
 
 
-def _size(path: Path) -> int:
-    try:
-        return path.stat().st_size
-    except OSError:
-        return 0
-
-
 def _read(path: Path, start: int, *, from_end: bool) -> str:
-    """Reads a bounded piece of what follows byte ``start``; empty if the file cannot be read."""
-    try:
-        with path.open("rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            file.seek(max(size - _READ_BYTES, start) if from_end else start)
-            return file.read(_READ_BYTES).decode("utf-8", errors="replace")
-    except OSError:
-        return ""
+    """Reads a bounded piece of what follows offset ``start``; empty if it cannot be read."""
+    start = max(end_of(path) - _READ_BYTES, start) if from_end else start
+    return read_range(path, start, start + _READ_BYTES).decode("utf-8", errors="replace")
 
 
 def _records(text: str) -> list[dict[str, Any]]:

@@ -72,3 +72,26 @@ def test_observer_receives_every_event_with_or_without_a_file(tmp_path):
         journal.close()
         journal.write("stop")
         assert heard == [("start", {"term": 1}), ("stop", {})]
+
+
+def test_a_link_is_not_rotated(tmp_path, monkeypatch):
+    monkeypatch.setattr("decoupled_diloco.telemetry.journal.SEGMENT_BYTES", 1)
+    (tmp_path / "stdout").symlink_to(tmp_path / "target")
+    journal = Journal(tmp_path / "stdout")
+    journal.write("start")
+    journal.close()
+    assert kinds(tmp_path / "stdout") == ["start"]
+
+
+def test_a_failed_rotation_loses_no_line(tmp_path, monkeypatch, caplog):
+    def refuse(*_):
+        raise PermissionError
+
+    monkeypatch.setattr("decoupled_diloco.telemetry.journal.SEGMENT_BYTES", 100)
+    monkeypatch.setattr(Path, "rename", refuse)
+    journal = Journal(tmp_path / "journal.jsonl", wall=lambda: 7.0)
+    for _ in range(6):
+        journal.write("step")
+    journal.close()
+    assert kinds(tmp_path / "journal.jsonl") == ["step"] * 6
+    assert len(caplog.records) == 1

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.report.data_ledger import RoundData, compute_ledger
+from decoupled_diloco.telemetry.records import RoundData
+from diloco_fleet.report.data_ledger import compute_ledger
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.node.restore import LATEST, restore_snapshot
 from tests.support.scripted.environment import run_in_virtual_time

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import tarfile
 from collections import Counter
 from collections.abc import Mapping
@@ -10,6 +11,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.telemetry.segments import split_name
 from diloco_fleet.chaos.naming import Place, name_places, parse_named
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
@@ -176,9 +178,9 @@ class ComposedFleet:
         for container in self._containers.values():
             folder = setting(container, "run_dir")
             if folder and not texts:
-                texts = self._read(container, f"{folder}/metrics")
+                texts = _joined(self._read(container, f"{folder}/metrics"))
                 # Read synchronizers last, so their journals hold every applied round.
-                later = self._read(container, f"{folder}/metrics").items()
+                later = _joined(self._read(container, f"{folder}/metrics")).items()
                 texts |= {name: text for name, text in later if is_synchronizer(_stem(name))}
         named = {_stem(name): text for name, text in texts.items() if _stem(name) != name}
         return parse_named(named, ids)
@@ -199,6 +201,15 @@ class ComposedFleet:
                     name = member.name.rpartition("/")[2]
                     files[name] = file.read().decode("utf-8", errors="replace")
         return files
+
+
+def _joined(files: dict[str, str]) -> dict[str, str]:
+    """Puts the segments of each journal in front of it."""
+    joined: dict[str, str] = {}
+    for name in sorted(files, key=lambda name: split_name(name)[1] or math.inf):
+        origin = split_name(name)[0]
+        joined[origin] = joined.get(origin, "") + files[name]
+    return joined
 
 
 def _stem(name: str) -> str:

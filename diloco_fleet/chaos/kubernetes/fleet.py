@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.telemetry.segments import split_name
 from diloco_fleet.chaos.kubernetes.cluster import FLEET, Cluster, Object, labels_of_pods
 from diloco_fleet.chaos.naming import Place, name_places
 from diloco_fleet.chaos.targets import LEARNER, is_learner
@@ -254,8 +255,14 @@ class KubernetesFleet:
     def _keep(self, name: str, output: str, read: dict[str, int]) -> None:
         """Stores new lines without duplicates. A file may outlive its pod and be read again."""
         parts = _HEADER.split(output)[1:]
+        rotated = set()
         for path, text in zip(parts[::2], parts[1::2], strict=True):
-            writer = _stem(path) if _run_dir(name, self._pods[name]) else name
+            journal = split_name(path)[0]
+            if path != journal and path not in read and read.pop(journal, 0):
+                rotated.add(journal)
+            if path in rotated:
+                continue  # It was read from the offset of the file that is now this segment.
+            writer = _stem(journal) if _run_dir(name, self._pods[name]) else name
             # An incomplete last line is read again next time, or lost with its pod.
             whole = text.rpartition("\n")[0] + "\n" if "\n" in text else ""
             read[path] = read.get(path, 0) + len(whole.encode())
@@ -359,7 +366,7 @@ def _run_dir(name: str, pod: Object) -> str:
 
 
 def _reading(files: str, read: Mapping[str, int]) -> str:
-    """Returns a shell script that prints each file's name and unread content.
+    """Returns a shell script that prints each file's name and unread content, segments first.
 
     Args:
         files: quoted, or a pattern.
@@ -367,7 +374,7 @@ def _reading(files: str, read: Mapping[str, int]) -> str:
     """
     known = "".join(f"{shlex.quote(path)}) from={n + 1};; " for path, n in read.items())
     return (
-        f'for file in {files}; do [ -f "$file" ] || continue; '
+        f'for file in {files}.[0-9]* {files}; do [ -f "$file" ] || continue; '
         f'case "$file" in {known}*) from=1;; esac; '
         'printf "\\n==> %s <==\\n" "$file"; tail -c "+$from" -- "$file"; done'
     )

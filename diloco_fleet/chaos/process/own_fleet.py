@@ -13,6 +13,7 @@ from typing import Final
 
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.chaos.process.disks import Disks
 from diloco_fleet.chaos.process.wiring import Wiring
@@ -24,7 +25,6 @@ from diloco_fleet.local.process import RestartPolicy
 from diloco_fleet.local.settings import SECTIONS, TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.local.standby import write_standby
 from diloco_fleet.local.supervisor import Bounds, RunOutcome, Supervisor, describe_log_tail
-from diloco_fleet.report.goodput import GAP_FACTOR
 from diloco_fleet.report.records import last_step
 from diloco_fleet.run_files import FLEET, RunFiles, hold_run
 

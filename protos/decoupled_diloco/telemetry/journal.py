@@ -6,14 +6,25 @@ import errno
 import json
 import logging
 import os
+import threading
+import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall as wall_clock
+from decoupled_diloco.telemetry.segments import move_to_segment
+from decoupled_diloco.telemetry.summary import fold_old_segments
 
 logger = logging.getLogger(__name__)
+
+SEGMENT_BYTES: Final = 32 << 20
+"""Size at which a journal is rotated."""
+
+_FOLDING_PAUSE_S: Final = 0.02
 
 Observer = Callable[[str, Mapping[str, object]], None]
 """Called with the kind and fields of every event as it is written. Must not raise."""
@@ -25,6 +36,9 @@ class Journal:
     A failed write never interrupts training. While the disk is full, lines are dropped, and the
     start and end of the gap are each logged once. A partial line left by a failed write or a crash
     is terminated before the next line.
+
+    At `SEGMENT_BYTES`, the file is renamed to a segment and begins anew. A background thread then
+    replaces the older segments by their summary. A link, a pipe or a device is never rotated.
 
     Args:
         path: the file, appended to over restarts.
@@ -47,11 +61,15 @@ class Journal:
         self._file: FileIO | None = None
         self._num_lost = 0
         self._torn = False
+        self._rotate_at: int | None = None
+        self._rotating = threading.Lock()
         if path is not None:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 self._torn = _is_torn(path)
                 self._file = path.open("ab", buffering=0)
+                if path.is_file() and not path.is_symlink():
+                    self._rotate_at = SEGMENT_BYTES
             except OSError as error:
                 full = error.errno in (errno.ENOSPC, errno.EDQUOT)
                 raise DilocoError(
@@ -83,6 +101,35 @@ class Journal:
         if self._num_lost:
             logger.warning("%s is writable again; %d lines were lost", self._path, self._num_lost)
             self._num_lost = 0
+        is_due = self._rotate_at is not None and self._file.tell() >= self._rotate_at
+        if is_due and self._rotating.acquire(blocking=False):
+            self._rotate(self._file)
+
+    def _rotate(self, file: FileIO) -> None:
+        """Begins a new file. The lock is held until the older segments are folded."""
+        assert self._path is not None, "a file is open"
+        try:
+            with suppress(FileNotFoundError):  # It was removed, or an earlier rotation failed.
+                move_to_segment(self._path)
+            with self._path.open("ab", buffering=0) as new:
+                # The descriptor stays the same, so another thread may write at this moment.
+                os.dup2(new.fileno(), file.fileno(), inheritable=False)
+        except OSError as error:
+            logger.warning("cannot rotate %s, so it keeps growing: %s", self._path, error)
+            self._rotate_at = file.tell() + SEGMENT_BYTES
+            self._rotating.release()
+            return
+        self._rotate_at = SEGMENT_BYTES
+        threading.Thread(target=self._fold, args=(self._path,), name="journal", daemon=True).start()
+
+    def _fold(self, path: Path) -> None:
+        try:
+            for _ in fold_old_segments(path):
+                time.sleep(_FOLDING_PAUSE_S)  # Leaves the interpreter to training and merging.
+        except OSError as error:
+            logger.warning("old segments of %s stay until its next rotation: %s", path, error)
+        finally:
+            self._rotating.release()
 
     def close(self) -> None:
         """Closes the file."""

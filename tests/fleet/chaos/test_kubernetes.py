@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
+from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.chaos.conductor import Begin
@@ -157,8 +158,8 @@ def test_journals_are_read_before_pods_are_deleted(
         path, script = files.get(pod), fake.executed[-1][1][-1]
         if path is None:
             return 0, ""
-        script = script.replace("in /state/journal.jsonl;", f"in '{path}';")
-        script = script.replace("in /run/diloco/", f"in '{path.parents[1]}'/")
+        script = script.replace(" /state/journal.jsonl", f" '{path}'")
+        script = script.replace(" /run/diloco/", f" '{path.parents[1]}'/")
         done = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True)
         assert not done.stderr
         read.append(done.stdout)
@@ -428,13 +429,34 @@ def test_a_learner_without_the_wrapper_is_signalled_and_read(fake, pod_injector)
     container = fake.pod("learner-1")["spec"]["containers"][0]
     container["command"] = ["/opt/venv/bin/torchrun", "train.py"]
     container["env"] = [{"name": "DILOCO_JOURNAL", "value": "/tmp/$(POD).jsonl"}]
-    fake.answers['in "$DILOCO_JOURNAL";'] = lambda _: (
+    fake.answers[' "$DILOCO_JOURNAL"; do'] = lambda _: (
         0,
         '\n==> /tmp/x.jsonl <==\n{"kind": "start", "time": 1.0}\n',
     )
     inject_into_pods(pod_injector, KILL)
     assert fake.executed[-1][1][-2:] == ["KILL", "torchrun"]
     assert list(pod_injector.metrics().marks) == ["learner-1"]
+
+
+def test_a_journal_that_rotates_during_an_experiment_is_read_whole(fake, pod_injector, tmp_path):
+    def append(*times):
+        with path.open("a") as file:
+            file.writelines(f'{{"kind": "start", "time": {time}}}\n' for time in times)
+
+    def run(command):
+        return 0, subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
+    path = tmp_path / "journal.jsonl"
+    container = fake.pod("learner-1")["spec"]["containers"][0]
+    container["env"] = [{"name": "DILOCO_JOURNAL", "value": str(path)}]
+    fake.answers[str(path)] = lambda _: run(fake.executed[-1][1])
+    append(1)
+    pod_injector.metrics()
+    append(2)
+    move_to_segment(path)
+    append(30, 4)
+    pod_injector.metrics()
+    assert [x.time for x in pod_injector.metrics().marks["learner-1"]] == [1, 2, 30, 4]
 
 
 def state_of(pid):

@@ -14,11 +14,12 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.telemetry.segments import move_to_segment, segments_of
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
-from learner_client.monitoring.attempt import Attempt
+from learner_client.monitoring.attempt import Attempt, AttemptProgress
 from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once, wait_until
 
 
@@ -198,3 +199,31 @@ def test_workers_end_when_the_supervisor_is_killed(tmp_path):
         finally:
             parent.kill()
     wait_until(lambda: gone(worker), "the worker dies")
+
+
+def test_a_log_is_rotated_and_its_last_error_is_still_found(fleet, monkeypatch):
+    monkeypatch.setattr("diloco_fleet.local.process.LOG_BYTES", 1000)
+    wait = "while [ -s logs/{name}.log ]; do sleep 0.01; done; "
+    spec = fleet.spec(
+        "learner-0", f"seq 500; {wait} seq 501 1000; {wait} echo ValueError: late; exit 1"
+    )
+    process = Process(spec, RestartPolicy(), fleet.files.root)
+    process.start(0.0)
+    wait_until(lambda: process.poll(0.0), "the command ends")
+    assert process.attempt.last_error() == "ValueError: late"
+    [segment] = segments_of(spec.log)
+    assert segment.path.read_text().split() == [str(n) for n in range(501, 1001)]
+
+
+def test_progress_is_read_across_a_rotation_of_the_journal(tmp_path):
+    def append(*lines):
+        with path.open("a") as file:
+            file.writelines(json.dumps(line) + "\n" for line in lines)
+
+    path = tmp_path / "journal.jsonl"
+    append({"kind": "step", "local_step": 1}, {"kind": "stop", "draining": True})
+    attempt = Attempt(None, path)
+    append({"kind": "step", "local_step": 7})
+    move_to_segment(path)
+    append({"kind": "step", "local_step": 9}, {"kind": "stop", "finished": True})
+    assert attempt.progress() == AttemptProgress(joined=True, num_steps=3, finished=True)

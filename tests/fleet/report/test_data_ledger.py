@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from diloco_fleet.report.data_ledger import DataLedger, RoundData, compute_ledger
+from decoupled_diloco.telemetry.records import RoundData
+from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import summary_lines

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from diloco_fleet.report.plots import draw_losses, loss_curve, plot_losses
+from diloco_fleet.report.plots import draw_learning_rates, draw_losses, loss_curve, plot_losses
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 
 
@@ -33,7 +33,7 @@ def test_an_empty_run_has_a_picture_too(tmp_path: Path) -> None:
 
 def test_the_loss_curve_is_a_trailing_mean_of_bounded_size() -> None:
     records = parse_metrics({"l": text(*(step(i, i, float(i)) for i in range(10_000)))})
-    points = loss_curve(records.steps["l"])
+    points = loss_curve(records.step_blocks["l"])
     assert len(points) <= 2001
     assert points[-1] == (9999.0, pytest.approx(9999 - 199 / 2))
 
@@ -50,7 +50,7 @@ def test_the_loss_curve_breaks_where_the_learner_was_not_stepping() -> None:
             )
         }
     )
-    points = loss_curve(records.steps["l"])
+    points = loss_curve(records.step_blocks["l"])
     breaks = [index for index, (_, loss) in enumerate(points) if math.isnan(loss)]
     assert breaks == [10, 21]
     assert points[9] == (9.0, 6.0)
@@ -66,3 +66,13 @@ def test_restart_labels_are_separate_from_the_curves() -> None:
     assert not curves.texts
     assert [label.get_text() for label in rows.get_yticklabels()] == ["learner-1", "learner-0"]
     assert len(draw_losses(parse_metrics({"learner-0": learner}), "r").axes) == 1
+
+
+def test_a_repeated_warm_up_stays_visible_among_many_steps() -> None:
+    rates = [0.1 * min((i % 5003 + 1) / 3, 1) for i in range(10_000)]
+    lines = text(*(step(i, i, 2.0) | {"learning_rate": x} for i, x in enumerate(rates)))
+    metrics = parse_metrics({"a": lines, "without rates": text(step(1, 1, 2.0))})
+    [line] = draw_learning_rates(metrics, "r").axes[0].lines
+    assert len(line.get_xydata()) <= 1024
+    low = [x for x, rate in line.get_xydata() if rate == rates[0]]
+    assert low == pytest.approx([0, 5003], abs=32)

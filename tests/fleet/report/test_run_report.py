@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from decoupled_diloco.telemetry.stepping import stepping_intervals
 from diloco_fleet.report.figures import Report, compute_report, percentile
-from diloco_fleet.report.goodput import measure_stepping, stepping_intervals
+from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.plots import plot_losses
 from diloco_fleet.report.records import (
     last_evaluation,
@@ -153,14 +154,13 @@ def test_steps_after_the_last_committed_round_are_outside_of_the_window() -> Non
 
 def test_pause_between_sessions_is_outside_the_window() -> None:
     rounds = (committed(4.0, 1, "0", "0"), committed(104.0, 2, "0", "0"))
-    metrics = parse_metrics(
-        {
-            "learner-0": text(*steps(1.0, 4), mark("start", 100.0), *steps(101.0, 4)),
-            "synchronizer": text(*rounds),
-        }
-    )
-    once = measure_stepping(metrics.steps, metrics.rounds, num_learners=1)
-    twice = measure_stepping(metrics.steps, metrics.rounds, num_learners=1, sessions=[-1.0, 90.0])
+    files = {
+        "learner-0": text(*steps(1.0, 4), mark("start", 100.0), *steps(101.0, 4)),
+        "synchronizer": text(*rounds),
+    }
+    once = measure_stepping(parse_metrics(files), 1)
+    files["fleet"] = text(mark("start", -1.0), mark("start", 90.0))
+    twice = measure_stepping(parse_metrics(files), 1)
     assert once is not None
     assert once.window_s == pytest.approx(104.0)
     assert twice is not None
@@ -353,14 +353,14 @@ def test_synchronizer_journals_are_read_after_learner_journals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[str] = []
-    read_text = Path.read_text
+    open_file = Path.open
 
-    def recorded(path: Path, **options: Any) -> str:
-        read.append(path.stem)
-        return read_text(path, **options)
+    def recorded(path: Path, *arguments: Any, **options: Any) -> Any:
+        read.extend([path.stem] if path.suffix == ".jsonl" else [])
+        return open_file(path, *arguments, **options)
 
     for name in ("synchronizer-0", "zebra-0", "a-0"):
         (tmp_path / f"{name}.jsonl").write_text("")
-    monkeypatch.setattr(Path, "read_text", recorded)
+    monkeypatch.setattr(Path, "open", recorded)
     read_metrics(tmp_path)
     assert read == ["a-0", "zebra-0", "synchronizer-0"]
