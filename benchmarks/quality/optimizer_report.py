@@ -1,4 +1,4 @@
-"""The goals and tables of the form that compares optimizers."""
+"""The headlines and tables of the form that compares optimizers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from statistics import fmean
 from benchmarks.quality.cells import Measured
 from benchmarks.quality.optimizers import (
     AFTER,
-    BEFORE,
-    GOALS,
+    HEADLINES,
     SEEDS,
     SINGLE_LEARNERS,
     Contender,
     Optimizers,
 )
-from benchmarks.quality.report import finite_spread, table_of, verdict
+from benchmarks.quality.report import finite_spread, headline, table_of
 from benchmarks.quality.search import BETA1, MUON, OUTER_MOMENTUM, OUTER_RATE, value_of
 
 Complete = Mapping[Contender, Measured]
@@ -48,14 +47,10 @@ def _line(cell: Contender, found: Measured) -> dict[str, str]:
     }
 
 
-def _goals(complete: Complete) -> Iterator[str]:
-    for cell, goal in GOALS.items():
-        said = verdict(complete[cell], goal) if cell in complete else "not measured yet."
-        yield f"- {cell.table}, {cell.name}, within {goal:g} % of {cell.baseline.name}: {said}"
-    said = "not measured yet."
-    if BEFORE in complete and AFTER in complete:
-        said = verdict(complete[AFTER], fmean(complete[BEFORE].gaps) / 2)
-    yield f"- {AFTER.table}, {AFTER.name}, within half the gap of nesterov: {said}"
+def _headlines(complete: Complete) -> Iterator[str]:
+    for cell in (*HEADLINES, AFTER):
+        gap = headline(complete[cell]) if cell in complete else "not measured yet."
+        yield f"- {cell.table}, {cell.name}, above {cell.baseline.name}: {gap}"
 
 
 def _against_one_learner(complete: Complete) -> Iterator[dict[str, str]]:
@@ -67,11 +62,11 @@ def _against_one_learner(complete: Complete) -> Iterator[dict[str, str]]:
 
 
 def optimizer_markdown(complete: Complete) -> str:
-    """The goals, and every table that has a line."""
+    """The headlines, and every table that has a line."""
     parts = [
         f"{len(complete)} of {len(Optimizers().cells())} cells. Held-out nats per byte; mean and "
         f"standard deviation over seeds {', '.join(map(str, SEEDS))}. Searches use seed 0.",
-        "\n".join(_goals(complete)),
+        "\n".join(_headlines(complete)),
     ]
     if lines := list(_against_one_learner(complete)):
         parts += ["## Against one learner with the same outer optimizer", table_of(lines)]

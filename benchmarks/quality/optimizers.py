@@ -87,13 +87,13 @@ _ISOLOCO: Final = {"learners": 4, BETA1: 0.8} | _outer("isoloco", 0.7, 0.7)
 _LONG: Final = _adamw(LONG, DENSE, 400, 0.00707, BETA1, RATE)
 _FOUR: Final = _LONG.vary("M = 4, isoloco", _ISOLOCO | {RATE: 0.00354})
 _EIGHT: Final = _FOUR.vary("M = 8, isoloco", {"learners": 8})
-GOALS: Final = {
-    _FOUR: 1.0,
-    _EIGHT: 1.5,
-    _FOUR.vary("M = 4, isoloco, churn", {"crashes": True}): 1.0,
-    _EIGHT.vary("M = 8, isoloco, churn", {"crashes": True}): 1.5,
-}
-"""The most that these may end above their baseline, in per cent."""
+HEADLINES: Final = (
+    _FOUR,
+    _EIGHT,
+    _FOUR.vary("M = 4, isoloco, churn", {"crashes": True}),
+    _EIGHT.vary("M = 8, isoloco, churn", {"crashes": True}),
+)
+"""The cells that are repeated above the tables."""
 
 _LARGER: Final = _adamw(LARGER, WIDE, 100, 0.005, RATE, BETA1)
 BEFORE: Final = _LARGER.vary("M = 4, nesterov", _NESTEROV)
@@ -140,7 +140,7 @@ def _further() -> list[Contender]:
 class Optimizers:
     """A `Suite` of contenders."""
 
-    _CELLS: Final = (_LONG, *GOALS, _LARGER, BEFORE, AFTER, *SINGLE_LEARNERS, *_further())
+    _CELLS: Final = (_LONG, *HEADLINES, _LARGER, BEFORE, AFTER, *SINGLE_LEARNERS, *_further())
 
     def cells(self) -> Sequence[Contender]:
         """See `Suite`."""

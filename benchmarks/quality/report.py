@@ -26,8 +26,8 @@ from diloco_fleet.report.text import markdown_table
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-GOALS: Final = (1.0, 1.5)
-"""Per cent above data-parallel of the first two cells: undisturbed, and under churn."""
+_NUM_HEADLINES: Final = 2
+"""The first cells, undisturbed and under churn, are repeated above the tables."""
 _AXES: Final = {HORIZON: "T/H", BATCH: "batch"}
 _BEYOND: Final = 4
 
@@ -102,12 +102,11 @@ def trend(points: Points, name: str) -> str:
     )
 
 
-def verdict(found: Measured, goal: float) -> str:
-    """Says whether the mean gap is at most ``goal`` per cent."""
+def headline(found: Measured) -> str:
+    """Gives the gap of a cell, unless its runs were too disturbed to count."""
     if any(abs((x.measured_h or 0.0) / H - 1.0) > 0.2 for x in found.ours):
         return "not judged, measured H is more than 20 % off; was the machine busy?"
-    is_met = statistics.fmean(found.gaps) <= goal
-    return f"{'met' if is_met else 'missed'}, {finite_spread(found.gaps, 2)} %."
+    return f"{finite_spread(found.gaps, 2)} %."
 
 
 def table_of(lines: Sequence[Mapping[str, str]]) -> str:
@@ -123,9 +122,9 @@ def markdown(form: Form, complete: Complete) -> str:
         f"{len(complete)} of {len(cells)} cells. Held-out nats per byte or image; mean and "
         f"standard deviation over seeds {', '.join(map(str, form.seeds))}."
     ]
-    for cell, goal in zip(cells, GOALS, strict=False):
-        said = verdict(complete[cell], goal) if cell in complete else "not measured yet."
-        parts.append(f"Within {goal:g} % at T/H = {form.horizons[-1]}, {cell.name}: {said}")
+    for cell in cells[:_NUM_HEADLINES]:
+        said = headline(complete[cell]) if cell in complete else "not measured yet."
+        parts.append(f"Gap at T/H = {form.horizons[-1]}, {cell.name}: {said}")
     ordered = sorted(complete, key=lambda x: (x.run.model, x.run.steps, x.run.batch, x.name))
     for table in (SIDE_BY_SIDE, HORIZON, BATCH, TRIED):
         if lines := [_line(x, complete[x]) for x in ordered if x.table == table]:
@@ -143,6 +142,5 @@ def picture(complete: Complete) -> Figure:
             axes.semilogx(list(points), [statistics.fmean(x) for x in points.values()], base=2)
             axes.plot(list(points), list(points.values()), "k.")
             axes.set_xticks(list(points), map(str, points))
-        axes.axhline(GOALS[0], color="grey", linestyle=":")
         axes.set(xlabel=name, ylabel="% above data-parallel (dots: seeds)")
     return figure

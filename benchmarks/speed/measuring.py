@@ -54,15 +54,13 @@ class Goal:
 
     def row(self) -> list[str]:
         """Its line of `goals_table`."""
-        median = statistics.median(self.values)
-        is_met = median >= self.bound if self.is_least else median <= self.bound
         wanted = f"at {'least' if self.is_least else 'most'} {self.bound:g}"
-        return [self.what, summary(self.values), wanted, "met" if is_met else "**missed**"]
+        return [self.what, summary(self.values), wanted]
 
 
 def goals_table(goals: Sequence[Goal]) -> str:
     """Goals beside what was measured, as Markdown."""
-    return markdown_table(["", "measured", "goal", ""], [x.row() for x in goals])
+    return markdown_table(["", "measured", "goal"], [x.row() for x in goals])
 
 
 def bars(label: str, values: Mapping[str, Sequence[float]]) -> Figure:

@@ -69,7 +69,7 @@ def test_each_row_has_its_value_and_bound():
         (5.1, 5),
         (1.5, 1.2),
     ]
-    assert report.markdown().count("missed") == 4
+    assert "| 5.1 | at most 5 |" in report.markdown()
 
 
 def test_without_the_released_commit_there_are_figures_but_no_ratios():

@@ -144,7 +144,8 @@ def test_steps_without_a_merge_are_a_gap_and_every_life_counts():
     found = churn.figures([whole, whole], rough, 0, [1.5, 5.5], 8)
     assert (found[churn.GAP], found[churn.CALM_GAP]) == ([3, 1], [1, 1])
     assert (found[churn.BACK], found[churn.SHARE]) == ([2.5], [0.75])
-    assert "missed" in churn.tables({"ours": found})[1]
+    assert "| at most 0 |" in churn.tables({"ours": found})[1]
+    assert "| 0 |" not in churn.tables({"ours": found})[1]
 
 
 @pytest.mark.parametrize("count", [3, 4])

@@ -54,11 +54,11 @@ def test_every_cell_is_held_against_the_best_data_parallel_run_on_its_tokens(res
         assert [x.num_tokens for x in found.ours] == [x.num_tokens for x in found.baselines]
 
 
-def test_the_goal_comes_first_and_is_judged(results):
+def test_the_main_gaps_come_first_unless_the_machine_was_busy(results):
     first = dict(islice(results.items(), [x.model for x in results].index(MOE)))
     text = markdown(FORM, survey(FORM, first)[0])
-    assert "T/H = 400, M = 4: missed, 1.20" in text
-    assert "T/H = 400, M = 4, churn: met, 1.20" in text
+    assert "T/H = 400, M = 4: 1.20" in text
+    assert "T/H = 400, M = 4, churn: 1.20" in text
     assert markdown(FORM, {}).count("not measured yet") == 2
     busy = {run: replace(x, measured_h=20.0) if run.churn else x for run, x in first.items()}
     assert "churn: not judged" in markdown(FORM, survey(FORM, busy)[0])
@@ -110,9 +110,7 @@ def test_optimizers_are_tuned_on_seed_0_and_judged_on_others_against_a_named_bas
     assert {run.trial().seed for run in results} - set(SEEDS) == {0}
     assert {value_of(x.run, "beta1") for x in complete.values() if not x.run.learners} == {0.6}
     text = optimizer_markdown(complete)
-    assert text.count("within 1 % of AdamW data-parallel: missed, 1.20") == 2
-    assert text.count("within 1.5 % of AdamW data-parallel: met, 1.20") == 2
-    assert "half the gap of nesterov: met" in text
+    assert text.count("above AdamW data-parallel: 1.20") == 5
     assert "| 3.00 ± 0.00 | Muon data-parallel |" in text
     assert optimizer_markdown({}).count("not measured yet") == 5
 

@@ -130,7 +130,7 @@ def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
     shard = replace(single, cpu_s=[5], peak_bytes=6, network_bytes=4, disk_bytes=4, digests="ac")
     report = Report()
     report.add_costs(10**6, {1: single, 4: shard})
-    missed = [x.what.partition(": ")[2] for x in report.goals if "missed" in x.row()[-1]]
+    missed = [x.what.partition(": ")[2] for x in report.goals if min(x.values) > x.bound]
     assert missed == ["rounds of 2 with other bits", "peak MB"]
 
 
