@@ -15,6 +15,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import check_target, error_from_rpc, open_blocking_channel
+from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
@@ -189,7 +190,7 @@ class StatusClient:
         Raises:
             DilocoError: UNAVAILABLE.
         """
-        run = self._run(lambda answer: bool(answer.tensors))
+        run = self._run(lambda answer: bool(unpacked(answer).tensors))
         if run is None:
             return None
         # A small model has fewer fragments than are set. Reading all settings would import torch.

@@ -21,6 +21,7 @@ from decoupled_diloco.rpc.channel import (
     error_from_rpc,
     open_blocking_channel,
 )
+from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
@@ -69,7 +70,7 @@ class Client:
             protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
         )
         with self._channel() as channel:
-            return AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S)
+            return unpacked(AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S))
 
     def status(self) -> admin_pb2.GetStatusResponse:
         """Returns the status. The learner role is not allowed to read it."""

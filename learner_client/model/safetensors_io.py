@@ -22,6 +22,7 @@ import safetensors.torch
 import torch
 
 from decoupled_diloco.codecs.base import Payload
+from decoupled_diloco.errors import Reason, UsageError
 
 _LENGTH_BYTES: Final = 8
 _MAX_HEADER_BYTES: Final = 100_000_000  # The library's limit.
@@ -45,7 +46,11 @@ class Entry:
 
 
 def iter_file(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator[Payload]:
-    """Yields the header of a safetensors file, then the bytes of each tensor."""
+    """Yields the header of a safetensors file, then the bytes of each tensor.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` if no reader would accept so long a header.
+    """
     entries = sorted(entries, key=lambda entry: -entry.dtype.itemsize)  # Keeps each one aligned.
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     start = 0
@@ -59,6 +64,13 @@ def iter_file(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator
         start = offsets[1]
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
+    if len(text) > _MAX_HEADER_BYTES:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"listing {len(entries):,} tensors takes {len(text):,} bytes, and the limit of a "
+            f"safetensors file is {_MAX_HEADER_BYTES:,}; shorten the parameters' names, or stack "
+            "those of one shape into one parameter",
+        )
     yield len(text).to_bytes(_LENGTH_BYTES, "little") + text
     for entry in entries:
         if entry.num_bytes:

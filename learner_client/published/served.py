@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.v1 import admin_pb2
@@ -74,7 +75,7 @@ async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel
         newest_protocol_version=supported.newest_on_wire,
         lists_unshared=True,
     )
-    run = await search.transport.get_run(request)
+    run = unpacked(await search.transport.get_run(request))
     settings = settings_from_proto(run.settings)
     if not run.seeded:
         raise DilocoError(

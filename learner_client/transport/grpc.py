@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     JOIN_DEADLINE_S,
@@ -14,6 +14,7 @@ from decoupled_diloco.rpc.channel import (
     ChannelOpener,
     open_channel,
 )
+from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.rotating import ChannelStubs, RotatingConnection
@@ -71,9 +72,21 @@ class GrpcTransport:
 
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
         """See ``Transport``."""
-        return await self._greet(
-            lambda link: link.synchronizer.Join(request, timeout=JOIN_DEADLINE_S)
-        )
+        sent = packed(request)
+        try:
+            response = await self._greet(
+                lambda link: link.synchronizer.Join(sent, timeout=JOIN_DEADLINE_S)
+            )
+        except DilocoError as error:
+            # Those releases do not read packed lists, and have this one sentence for a new run.
+            if sent.packed and request.tensors and "no trainable tensors" in error.message:
+                raise UsageError(
+                    Reason.LAYOUT_IMPOSSIBLE,
+                    f"the limit of synchronizers before release 0.3.0 is {MAX_PLAIN_ENTRIES:,} "
+                    f"tensors; upgrade the one at {self._address}",
+                ) from None
+            raise
+        return unpacked(response)
 
     def report(
         self, requests: AsyncIterator[synchronizer_pb2.ReportRequest]

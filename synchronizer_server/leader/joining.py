@@ -14,6 +14,7 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, protocol_range
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
+from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import UID_KEY, new_uid
@@ -97,6 +98,7 @@ class JoinHandler:
         if request.relays_claim:
             # The learner only relays a claim. A new incarnation would fence the one it uses.
             return pb.JoinResponse(claim=self._engine.claim())
+        is_packed = bool(request.packed)
         async with self._lock:
             self._check_not_lost(request)
             self._check_uid(request)
@@ -108,7 +110,7 @@ class JoinHandler:
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
-            return response
+            return packed(response) if is_packed else response
 
     async def leave(self, request: pb.LeaveRequest) -> pb.LeaveResponse:
         """Removes a learner that leaves the run."""
@@ -230,12 +232,9 @@ class JoinHandler:
     async def _check_layout(self, request: pb.JoinRequest) -> list[TensorSpec]:
         """Fixes the layout, or checks the learner's; returns its frozen tensors that are in it."""
         engine = self._engine
-        check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
         # Parsing many tensors is slow, so it must not block the event loop.
         runner = engine.deps.committer.store_runner
-        trainable, frozen = await runner.submit(
-            lambda: (tensors_from(request.tensors), frozen_from(request.frozen))
-        )
+        trainable, frozen = await runner.submit(lambda: _read_tensors(request))
         shared = shared_specs(frozen, engine.layout)
         tensors = trainable + shared
         if engine.layout is None:
@@ -412,3 +411,9 @@ class JoinHandler:
             if known == proposed:
                 return proposed
             state.roster.is_taken(learner_id, known.number)
+
+
+def _read_tensors(request: pb.JoinRequest) -> tuple[list[TensorSpec], list[FrozenTensor]]:
+    unpacked(request)
+    check_tensors([*request.tensors, *(tensor.spec for tensor in request.frozen)])
+    return tensors_from(request.tensors), frozen_from(request.frozen)

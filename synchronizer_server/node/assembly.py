@@ -138,7 +138,9 @@ async def assemble(
     check_codecs(settings)
     store, membership, runner = resources.store, resources.membership, resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
-    layout = layout_from(store.read_run(), settings) if loaded is not None else None
+    layout = None
+    if loaded is not None:
+        layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
     settings = settings if layout is None else settings.resolved(layout.strategy)
     claim = claim or _lone_claim(settings, store)
     restored = await _restored(loaded[0], membership, settings) if loaded is not None else None

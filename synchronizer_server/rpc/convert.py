@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.layout.parts import check_num_tensors
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -17,7 +18,6 @@ from synchronizer_server.core.data.records import DataLease, DataRange
 from synchronizer_server.core.effects import Outcome
 
 MAX_ID_CHARS: Final = 128
-MAX_TENSORS: Final = 20_000
 MAX_DIMENSIONS: Final = 8
 MAX_FRAGMENTS: Final = 20_000
 _MAX_REASON_CHARS: Final = 200
@@ -53,10 +53,9 @@ def check_tensors(messages: Sequence[types_pb2.TensorSpec]) -> None:
     """Refuses an implausibly large list of tensors before it is processed.
 
     Raises:
-        DilocoError: MALFORMED.
+        DilocoError: LAYOUT_IMPOSSIBLE for too many tensors, else MALFORMED.
     """
-    if len(messages) > MAX_TENSORS:
-        raise malformed(f"{len(messages)} tensors; the limit is {MAX_TENSORS}")
+    check_num_tensors(len(messages))
     for message in messages:
         if len(message.shape) > MAX_DIMENSIONS:
             raise malformed(

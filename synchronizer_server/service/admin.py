@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import agree, protocol_range
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
+from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed
 from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.storage.store_format import export_names, unshared_parameters
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -17,6 +19,7 @@ from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.rpc.answers import Context, answer
 from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.store.base import RunDescription
 
 
 class AdminService(rpc.AdminServiceServicer):
@@ -31,6 +34,7 @@ class AdminService(rpc.AdminServiceServicer):
         self._engine = engine
         self._joins = joins
         self._operators = OperatorHandler(engine)
+        self._listed: tuple[Layout | None, pb.GetRunResponse] = None, pb.GetRunResponse()
 
     async def GetRun(self, request: pb.GetRunRequest, context: Context) -> pb.GetRunResponse:
         """Returns the settings and the layout of the run."""
@@ -84,23 +88,43 @@ class AdminService(rpc.AdminServiceServicer):
     async def _get_run(self, request: pb.GetRunRequest) -> pb.GetRunResponse:
         theirs = protocol_range(request.protocol_version, request.newest_protocol_version)
         protocol = agree(theirs, us="the synchronizer", them="the caller")
-        engine = self._engine
-        committer, description = engine.deps.committer, None
-        if request.lists_unshared:
-            description = await committer.store_runner.submit(committer.store.read_run)
-        layout = engine.layout
-        return pb.GetRunResponse(
+        engine, listing = self._engine, await self._listing(is_full=request.lists_unshared)
+        response = pb.GetRunResponse(
             settings=settings_to_proto(engine.deps.settings),
-            tensors=tensors_to(layout.tensors) if layout is not None else [],
-            layout_fingerprint=layout.fingerprint if layout is not None else "",
             seeded=engine.core.state.seeded,
             claim=engine.claim(),
             protocol_version=protocol,
             origin=self._joins.origin,
-            unshared_parameters=unshared_parameters(description or {}),
-            export_names_json=export_names(description or {}),
             shard_addresses=engine.fragments.addresses,
         )
+        response.MergeFrom(listing)
+        return response
+
+    async def _listing(self, *, is_full: bool) -> pb.GetRunResponse:
+        """Returns the lists of tensors. The usual one is kept, because every leader probe asks."""
+        layout, committer = self._engine.layout, self._engine.deps.committer
+        if is_full:
+            run = committer.store.read_run
+            return await committer.store_runner.submit(lambda: _listing_of(layout, run() or {}))
+
+        def usual() -> pb.GetRunResponse:
+            if self._listed[0] is not layout:
+                self._listed = layout, _listing_of(layout, {})
+            return self._listed[1]
+
+        if layout is None or self._listed[0] is layout or len(layout.tensors) <= MAX_PLAIN_ENTRIES:
+            return usual()
+        return await committer.store_runner.submit(usual)
+
+
+def _listing_of(layout: Layout | None, description: RunDescription) -> pb.GetRunResponse:
+    listing = pb.GetRunResponse(
+        tensors=tensors_to(layout.tensors) if layout is not None else [],
+        layout_fingerprint=layout.fingerprint if layout is not None else "",
+        unshared_parameters=unshared_parameters(description),
+        export_names_json=export_names(description),
+    )
+    return packed(listing)
 
 
 async def _leads_already() -> NoReturn:

@@ -23,6 +23,7 @@ from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import (
     MAX_LISTING_MESSAGE_BYTES,
+    MAX_MESSAGE_BYTES,
     ChannelOpener,
     parse_address,
 )
@@ -54,6 +55,7 @@ RETRY_S: Final = 0.25
 LOST: Final = frozenset({Reason.STORE_LOST, Reason.STORE_CORRUPT, Reason.RUN_MISMATCH})
 """Failures of a shard that waiting does not cure."""
 
+_DESCRIPTION_CHARS: Final = MAX_MESSAGE_BYTES - (1 << 16)
 _TIMEOUT_SHARE: Final = 0.6
 """The timeout of a shard, as a share of the leader lease's. A standby cannot acknowledge a round
 while a shard of the leader is silent, and the leader must blame that shard before the standby."""
@@ -267,8 +269,10 @@ class Group:
         if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
             return
         self._layout = layout
+        *parts, last = _parts_of(json.dumps({"layout": description["layout"]}))
+        runs = [pb.ShardRun(description_json=part, is_continued=True) for part in parts]
         run = pb.ShardRun(
-            description_json=json.dumps(description),
+            description_json=last,
             settings_json=json.dumps({**dataclasses.asdict(settings), "trainer_json": ""}),
             term=term,
             defers_sync=self._deferred is not None,
@@ -277,7 +281,8 @@ class Group:
             link.view.num_parameters = Share(link.view.number, len(self.links)).num_parameters(
                 layout
             )
-            link.send(pb.ControlRequest(run=run))
+            for message in (*runs, run):
+                link.send(pb.ControlRequest(run=message))
 
     def check_unused(self) -> None:
         """Raises STORE_LOST if shards hold rounds. Call it if the store has no record."""
@@ -559,3 +564,8 @@ class Group:
     def _checkpoint(self, fragment: int, version: Version, part: Range) -> RangeFile:
         share = Share(part.shard, len(self.links))
         return RangeFile(share, fragment, Position.of(version), is_entry=False)
+
+
+def _parts_of(text: str) -> list[str]:
+    """Cuts ASCII text into parts that each fit into a command."""
+    return [text[at : at + _DESCRIPTION_CHARS] for at in range(0, len(text), _DESCRIPTION_CHARS)]

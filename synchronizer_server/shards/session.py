@@ -17,6 +17,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
+from decoupled_diloco.rpc.channel import MAX_LISTING_MESSAGE_BYTES
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
@@ -232,10 +233,16 @@ class Session:
             )
 
     async def _read(self, requests: AsyncIterator[pb.ControlRequest]) -> None:
+        description = ""
         async for request in requests:
             self._last_seen_at = asyncio.get_running_loop().time()
             if request.HasField("run"):
-                await self._describe(request.run)
+                description += request.run.description_json
+                if len(description) > MAX_LISTING_MESSAGE_BYTES:
+                    raise malformed("the description of the run does not end")
+                if not request.run.is_continued:
+                    await self._describe(request.run, description)
+                    description = ""
             elif request.WhichOneof("kind") is not None:
                 self._obey(request)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the control stream")
@@ -268,13 +275,13 @@ class Session:
             case kind:
                 raise malformed(f"an unexpected {kind} command")
 
-    async def _describe(self, run: pb.ShardRun) -> None:
+    async def _describe(self, run: pb.ShardRun, description: str) -> None:
         shard = self._shard
 
         def open_run() -> tuple[Layout, RunSettings]:
             try:
                 settings = _settings_from(run.settings_json)
-                layout = layout_from(json.loads(run.description_json), settings)
+                layout = layout_from(json.loads(description), settings)
             except (ValueError, TypeError, AttributeError) as error:
                 raise malformed(f"the description of the run cannot be read: {error}") from None
             shard.store.open_run(settings.run_id, layout.fingerprint)

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_run
 from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.paths import StorePaths
 
+_decoded = lru_cache(maxsize=1)(decode_run)
+"""Decoding 100,000 tensors takes a second, and a failover reads the description several times."""
+
 
 def read_run(paths: StorePaths, run_id: str) -> RunDescription | None:
-    """See ``RoundStore.read_run``."""
+    """See ``RoundStore.read_run``. Callers share the result, and must not change it."""
     path = paths.run
     data = read_if_exists(path)
     if data is None:
@@ -23,7 +28,7 @@ def read_run(paths: StorePaths, run_id: str) -> RunDescription | None:
             )
         return None
     try:
-        held, description = decode_run(data)
+        held, description = _decoded(data)
     except DilocoError as error:
         if error.reason is Reason.STORE_TOO_NEW:
             raise DilocoError(error.reason, f"{path}: {error.message}", path=path) from error

@@ -26,6 +26,7 @@ from decoupled_diloco.layout.parts import (
     Role,
     Strategy,
     TensorSpec,
+    check_num_tensors,
     impossible,
 )
 from decoupled_diloco.layout.strategies import (
@@ -96,8 +97,10 @@ def build_layout(
         overlap: tau, the rounds in flight, each of another fragment; P must exceed it.
 
     Raises:
-        UsageError: ``LAYOUT_IMPOSSIBLE``: no tensors, a name twice, or P not above ``overlap``.
+        UsageError: ``LAYOUT_IMPOSSIBLE``: no tensors or too many, a name twice, or P not above
+            ``overlap``.
     """
+    check_num_tensors(len(tensors))
     _check_names(tensors)
     ordered = sorted(tensors, key=natural_key)
     by_role = {
@@ -176,7 +179,8 @@ def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -
     """
     here = {spec.name: spec for spec in ours}
     there = {spec.name: spec for spec in theirs}
-    for spec in sorted((here | there).values(), key=natural_key):
+    differing = (x for name, x in (here | there).items() if here.get(name) != there.get(name))
+    for spec in sorted(differing, key=natural_key):
         name = spec.name
         if name not in there:
             return f"tensor {name!r} of shape {spec.shape} is missing there{_tied(name, theirs)}"

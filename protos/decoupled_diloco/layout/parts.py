@@ -14,6 +14,10 @@ from decoupled_diloco.errors import Reason, UsageError
 DTYPE_BYTES: Final = {"float64": 8, "float32": 4, "bfloat16": 2, "float16": 2}
 """Bytes per element of every dtype that a layout accepts, by torch's name without ``torch.``."""
 
+MAX_TENSORS: Final = 128_000
+"""Limit on a model's parameter tensors. With AdamW's state, that many nearly fill the header of a
+checkpoint, which safetensors limits to 100 MB."""
+
 
 class Role(StrEnum):
     """Selects how a tensor is merged: embeddings are averaged, the body is merged by RDA."""
@@ -144,6 +148,15 @@ class Fragment:
         """Element offset of each piece in the fragment's vector."""
         ends = accumulate((piece.num_elements for piece in self.pieces), initial=0)
         return tuple(ends)[:-1]
+
+
+def check_num_tensors(count: int) -> None:
+    """Raises UsageError ``LAYOUT_IMPOSSIBLE`` above `MAX_TENSORS`."""
+    if count > MAX_TENSORS:
+        raise impossible(
+            f"the model has at least {count:,} parameter tensors; the limit is {MAX_TENSORS:,}. "
+            "Stack those of one shape, such as a layer's experts, into one parameter"
+        )
 
 
 def impossible(message: str, tensor: str | None = None) -> UsageError:

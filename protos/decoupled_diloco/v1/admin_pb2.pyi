@@ -58,6 +58,7 @@ class GetRunResponse(_message.Message):
 
     SETTINGS_FIELD_NUMBER: _builtins.int
     TENSORS_FIELD_NUMBER: _builtins.int
+    PACKED_FIELD_NUMBER: _builtins.int
     LAYOUT_FINGERPRINT_FIELD_NUMBER: _builtins.int
     SEEDED_FIELD_NUMBER: _builtins.int
     CLAIM_FIELD_NUMBER: _builtins.int
@@ -83,6 +84,10 @@ class GetRunResponse(_message.Message):
         """Tensors of the model; empty before the first learner has joined."""
 
     @_builtins.property
+    def packed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Replaces `tensors`, `unshared_parameters` and `export_names_json`, as in JoinRequest."""
+
+    @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership."""
 
@@ -103,6 +108,7 @@ class GetRunResponse(_message.Message):
         *,
         settings: _types_pb2.RunSettings | None = ...,
         tensors: _abc.Iterable[_types_pb2.TensorSpec] | None = ...,
+        packed: _abc.Iterable[_builtins.bytes] | None = ...,
         layout_fingerprint: _builtins.str = ...,
         seeded: _builtins.bool = ...,
         claim: _types_pb2.LeadershipClaim | None = ...,
@@ -114,7 +120,7 @@ class GetRunResponse(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "export_names_json", b"export_names_json", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "export_names_json", b"export_names_json", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -332,11 +332,14 @@ class ShardRun(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DESCRIPTION_JSON_FIELD_NUMBER: _builtins.int
+    IS_CONTINUED_FIELD_NUMBER: _builtins.int
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     DEFERS_SYNC_FIELD_NUMBER: _builtins.int
     description_json: _builtins.str
     """Description of the run as the store keeps it, a JSON object."""
+    is_continued: _builtins.bool
+    """True if the next command continues a description that is too long for one message."""
     settings_json: _builtins.str
     """Settings of the run, a JSON object."""
     term: _builtins.int
@@ -347,13 +350,14 @@ class ShardRun(_message.Message):
         self,
         *,
         description_json: _builtins.str = ...,
+        is_continued: _builtins.bool = ...,
         settings_json: _builtins.str = ...,
         term: _builtins.int = ...,
         defers_sync: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["defers_sync", b"defers_sync", "description_json", b"description_json", "settings_json", b"settings_json", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defers_sync", b"defers_sync", "description_json", b"description_json", "is_continued", b"is_continued", "settings_json", b"settings_json", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

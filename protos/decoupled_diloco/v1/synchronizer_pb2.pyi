@@ -161,6 +161,7 @@ class JoinRequest(_message.Message):
     RELAYS_CLAIM_FIELD_NUMBER: _builtins.int
     NEWEST_PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
+    PACKED_FIELD_NUMBER: _builtins.int
     RUN_UID_FIELD_NUMBER: _builtins.int
     EXPORT_NAMES_JSON_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
@@ -231,6 +232,12 @@ class JoinRequest(_message.Message):
     def frozen(self) -> _containers.RepeatedCompositeFieldContainer[Global___FrozenTensor]:
         """The model's frozen tensors; none where the learner does not want them compared."""
 
+    @_builtins.property
+    def packed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Replaces `tensors`, `frozen` and `export_names_json` if they are long: zstd frames of requests
+        that hold their parts.
+        """
+
     def __init__(
         self,
         *,
@@ -252,12 +259,13 @@ class JoinRequest(_message.Message):
         relays_claim: _builtins.bool = ...,
         newest_protocol_version: _builtins.int = ...,
         frozen: _abc.Iterable[Global___FrozenTensor] | None = ...,
+        packed: _abc.Iterable[_builtins.bytes] | None = ...,
         run_uid: _builtins.str = ...,
         export_names_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -353,6 +361,7 @@ class JoinResponse(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     WANTS_TRACE_FIELD_NUMBER: _builtins.int
     SHARED_FROZEN_FIELD_NUMBER: _builtins.int
+    PACKED_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     ACCEPTS_WARNINGS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
@@ -399,6 +408,10 @@ class JoinResponse(_message.Message):
         """Names of the learner's frozen tensors that are in the run's layout."""
 
     @_builtins.property
+    def packed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Replaces `shared_frozen` if it is long, as in JoinRequest."""
+
+    @_builtins.property
     def origin(self) -> _types_pb2.RunOrigin:
         """Identity and history of the run."""
 
@@ -421,13 +434,14 @@ class JoinResponse(_message.Message):
         protocol_version: _builtins.int = ...,
         wants_trace: _builtins.bool = ...,
         shared_frozen: _abc.Iterable[_builtins.str] | None = ...,
+        packed: _abc.Iterable[_builtins.bytes] | None = ...,
         origin: _types_pb2.RunOrigin | None = ...,
         accepts_warnings: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "origin", b"origin", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,9 +79,9 @@ BAD_REQUESTS = {
     "labels": ({"labels": {str(i): "" for i in range(33)}}, Reason.MALFORMED, "labels"),
     "no tensors": ({"tensors": []}, Reason.LAYOUT_IMPOSSIBLE, "tensors"),
     "many tensors": (
-        {"tensors": [types_pb2.TensorSpec(name=str(i)) for i in range(20_001)]},
-        Reason.MALFORMED,
-        "20001",
+        {"tensors": [types_pb2.TensorSpec(name="w")] * 128_001},
+        Reason.LAYOUT_IMPOSSIBLE,
+        "128,000",
     ),
     "many dimensions": (
         {"tensors": [types_pb2.TensorSpec(name="w", shape=[1] * 9)]},
