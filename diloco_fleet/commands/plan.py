@@ -1,4 +1,4 @@
-"""``diloco plan``: compares ways to run a fleet, and sizes its synchronizer and shards."""
+"""``diloco plan``: compares ways to run a fleet, and sizes its synchronizer, shards and ranks."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
 from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
+from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE, Hosts, RankLoad
 from diloco_fleet.simulation.scale.sizing import Hub, Sizing, size_hub
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
@@ -47,10 +48,17 @@ _REMEDIES: Final = {
     "cpu": "a higher -H",
     "link": "a faster --shard-link",
 }
+_RANK_REMEDIES: Final = {
+    "memory": "more --rank-memory",
+    "cores": "more --rank-cores",
+    "link": "a faster --rank-link",
+}
 _MEASURED: Final = {
     "params": costs.MEASURED_PARAMETERS,
     "num_learners": costs.MEASURED_LEARNERS,
     "cpu_ns": costs.CPU_NS,
+    "rank_alone": ALONE._asdict(),
+    "rank_exchange": EXCHANGE._asdict(),
 }
 
 
@@ -76,21 +84,23 @@ _MEASURED: Final = {
 @click.option("--json", "as_json", is_flag=True, help="print every combination as JSON")
 @click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="save a plot here")
 @click_options(Hub)
+@click_options(Hosts)
 @fleet_options(of_run=["outer_optimizer"])
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], show_all: bool, as_json: bool, png: Path | None, config: Path | None,
     **flags: object,
 ) -> None:  # fmt: skip
-    """Compare ways to divide chips into learners, and size the shards.
+    """Compare ways to divide chips into learners, and size the shards and ranks.
 
     For example: diloco plan --params 70e9 --chips 600000 --link 10Gbit. Repeat -M, -K, -H or
     --codec to choose what is compared. Give each once to size a run that you have chosen.
     """
     model, run = load_fleet(flags, config)
     hub = load_settings(Hub, flags=flags, environ={}).value
+    hosts = load_settings(Hosts, flags=flags, environ={}).value
     tried = survey(
-        model, run, learners=sorted(set(learners)), quorums=quorums,
+        model, run, hosts=hosts, learners=sorted(set(learners)), quorums=quorums,
         intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
     )  # fmt: skip
     options = []
@@ -103,27 +113,28 @@ def command(
             Reason.CONFIG_CONFLICT, "no M is as large as -K and --stragglers need; give a larger -M"
         )
     best = recommend(options)
-    sizing = size_hub(model, (best or _best_of_each(options)[0]).applied_to(run), hub)
+    sized = best or _best_of_each(options)[0]
+    sizing = size_hub(model, sized.applied_to(run), hub)
     if as_json:
         document = {
             "recommended": best and asdict(best),
             "options": [asdict(x) for x in options],
-            "sizing": asdict(sizing),
+            "sizing": asdict(sizing) | {"rank": asdict(sized.rank)},
             "measured": _MEASURED,
         }
         click.echo(json.dumps(document, indent=2))
     else:
         # A fixed width keeps a narrow terminal from truncating numbers.
-        click.echo(f"{_assumptions(model, run, hub)}\n")
+        click.echo(f"{_assumptions(model, run, hub, hosts)}\n")
         Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
         click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing)}\n")
         Console(width=160).print(_sizing_table(sizing))
-        click.echo(f"\n{_sources_text(sizing)}")
+        click.echo(f"\n{_rank_text(sized.rank, hosts)}\n\n{_sources_text(sizing)}")
     if png is not None:
         save_figure(_draw(model, options, best), png)
 
 
-def _assumptions(model: FleetModel, run: RunSettings, hub: Hub) -> str:
+def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) -> str:
     flags = {
         "params": with_unit(model.params, _PARAMS),
         "chips": f"{model.chips:.0f}",
@@ -131,8 +142,10 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub) -> str:
         "step": with_unit(model.step, TIME),
         "link": with_unit(model.link, RATE),
         "outer-optimizer": run.outer_optimizer,
+        **({"ranks": hosts.ranks} if hosts.ranks else {}),
     }
     given = " ".join(f"--{name} {value}" for name, value in flags.items())
+    given += "" if hosts.rank_routes else " --no-rank-routes"
     return f"Assuming {given} {'--standby' if hub.standby else '--no-standby'}"
 
 
@@ -166,14 +179,15 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
             "reason.\n"
-            "Try a faster link, a higher -H, or more --num-fragments."
+            "Try a faster link, a higher -H, more --num-fragments, or more ranks per learner."
         )
     if len(options) == 1:
-        return "These settings fit the link."
+        return "These settings fit the link and the ranks."
     return (
         f"Recommended: num_learners = {best.num_learners}, quorum = {best.quorum}, sync_interval = "
         f"{best.sync_interval}, codec {best.codec}:\nthe fewest learners within "
-        f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links allow."
+        f"{100 * GOODPUT_GIVEN_UP:g} points of the best goodput, merging as often as links and "
+        "ranks allow."
     )
 
 
@@ -218,6 +232,26 @@ def _sizing_table(sizing: Sizing) -> Table:
     return table
 
 
+def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
+    who = "A learner of one rank"
+    if rank.num_ranks > 1:
+        who = f"The busiest of a learner's {rank.num_ranks:,} ranks"
+    text = (
+        f"{who} needs {size(round(rank.memory_bytes))} of host memory and {rank.busy_cores:.2g} "
+        f"busy cores beside training, and {with_unit(rank.hub_bits_per_s, RATE)}/s to the "
+        "synchronizer"
+    )
+    if rank.island_bits_per_s:
+        text += f" and {with_unit(rank.island_bits_per_s, RATE)}/s to the other ranks"
+    text = textwrap.fill(f"{text}.", 100)
+    if not (lacking := rank.shortages(hosts)):
+        return text
+    remedies = [" and ".join(_RANK_REMEDIES[name] for name in lacking)]
+    remedies += [] if "memory" in lacking else ["a higher -H"]
+    remedies += ["more --ranks"] if hosts.rank_routes else ["every rank a route"]
+    return f"{text}\nThe ranks cannot sustain that. Give {', or '.join(remedies)}."
+
+
 def _sources_text(sizing: Sizing) -> str:
     unit, cpu = sizing.unit_costs, " and ".join(f"{y:g} ns in {x}" for x, y in costs.CPU_NS.items())
     paragraphs = (
@@ -230,6 +264,11 @@ def _sources_text(sizing: Sizing) -> str:
             f"Computed for this run: each parameter needs {unit.memory_bytes:.1f} bytes of memory "
             f"and {unit.store_bytes:.0f} of disk. In each sync, it takes {unit.cpu_ns:.1f} ns of "
             f"CPU and writes {unit.written_bytes:.1f} bytes. The table follows from these."
+        ),
+        (
+            f"Per parameter in int4, one rank alone takes {ALONE.memory_bytes:g} bytes and "
+            f"{ALONE.cpu_ns:g} ns per sync. The exchange between ranks adds "
+            f"{EXCHANGE.memory_bytes:g} bytes and {EXCHANGE.cpu_ns:g} ns, and they divide the sum."
         ),
     )
     return "\n".join(textwrap.fill(x, 100) for x in paragraphs)

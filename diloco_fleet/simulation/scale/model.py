@@ -13,6 +13,10 @@ from decoupled_diloco.settings import RunSettings
 
 COUNT: Final = {"k": 1e3, "m": 1e6, "M": 1e6, "B": 1e9, "T": 1e12}
 RATE: Final = {"kbit": 1e3, "Mbit": 1e6, "Gbit": 1e9, "Tbit": 1e12}
+SIZE: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40}
+
+MOST_OF_LINK: Final = 0.9
+"""The share of a link that a plan may use."""
 
 CODEC_BITS: Final = {
     "fp32": 32.0,

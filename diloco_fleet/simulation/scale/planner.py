@@ -11,10 +11,11 @@ from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.availability import Availability, measure_availability
 from diloco_fleet.simulation.scale.limits import MOST_STEPS_OF_ONE, check_run
-from diloco_fleet.simulation.scale.model import CODEC_BITS, FleetModel
+from diloco_fleet.simulation.scale.model import CODEC_BITS, MOST_OF_LINK, FleetModel
+from diloco_fleet.simulation.scale.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.simulation.scale.recovery import usual_recovery_s
 from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
-from diloco_fleet.simulation.scale.sizing import MOST_OF_LINK, with_scavenged
+from diloco_fleet.simulation.scale.sizing import with_scavenged
 from diloco_fleet.simulation.scale.timeline import Timeline
 from synchronizer_server.capacity import costs
 
@@ -44,6 +45,7 @@ class Option:
         uptime: see `Availability`.
         link_bits_per_s: a learner's traffic in each direction. The hub has M times as much.
         synchronizer_bytes: memory of one synchronizer without shards.
+        rank: the needs of a learner's busiest rank.
         participation: measured over the first 8 H steps. None if no round was simulated.
         measured_h: measured likewise. Also None if no fragment was merged twice.
         objection: why the option is not recommended, or empty if it is eligible.
@@ -57,6 +59,7 @@ class Option:
     uptime: float
     link_bits_per_s: float
     synchronizer_bytes: float
+    rank: RankLoad
     participation: float | None = None
     measured_h: float | None = None
     objection: str = ""
@@ -78,6 +81,7 @@ def survey(
     run: RunSettings,
     *,
     exhaustive: bool,
+    hosts: Hosts | None = None,
     learners: Sequence[int] = (),
     quorums: Sequence[int] = (),
     intervals: Sequence[int] = (),
@@ -89,10 +93,11 @@ def survey(
         model: chips, links and faults.
         run: all other settings of the run.
         exhaustive: also simulate the rounds of options that cannot be recommended.
+        hosts: what the learners' machines can spare; the defaults if None.
         learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
-        intervals: values of H. Defaults to the H of ``run``, its first doubling at which links and
-            rounds keep up with the largest codec, and twice that.
+        intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
+            ranks and rounds keep up with the largest codec, and twice that.
         codecs: defaults to `CODECS`.
 
     Raises:
@@ -100,14 +105,16 @@ def survey(
     """
     codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, sync_interval=max([run.sync_interval, *intervals])))
-    intervals = intervals or _intervals(model, replace(run, codec_up=codecs[0]))
+    hosts = hosts or Hosts()
     for count in learners or [x for x in LEARNERS if model.stragglers <= x <= model.chips]:
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
+        largest = _varied(run, count, 1, run.sync_interval, codecs[0])
+        lengths = sorted(set(intervals or _intervals(model, largest, hosts)))
         found = -1.0  # the best goodput of a sound option so far
-        for interval, quorum, codec in itertools.product(sorted(set(intervals)), tried, codecs):
+        for interval, quorum, codec in itertools.product(lengths, tried, codecs):
             candidate = _varied(run, count, quorum, interval, codec)
-            option = _size(model, candidate, _availability(model, candidate, timelines))
+            option = _size(model, candidate, hosts, _availability(model, candidate, timelines))
             if option.objection:
                 yield option
             elif not exhaustive and option.goodput <= found:
@@ -146,14 +153,18 @@ def _fits(model: FleetModel, codec: str, interval: int) -> bool:
     return model.transfer_s(_rate(model, codec, interval)) <= MOST_OF_LINK
 
 
-def _intervals(model: FleetModel, run: RunSettings) -> list[int]:
+def _intervals(model: FleetModel, run: RunSettings, hosts: Hosts) -> list[int]:
     # A round needs a new step, and at most tau rounds are in flight.
     steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1.0)
     least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
     doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
-    fitting = next(
-        (h for h in doubled if h >= least and _fits(model, run.codec_up, h)), doubled[-1]
-    )
+
+    def keeps_up(interval: int) -> bool:
+        lacking = size_rank(model, replace(run, sync_interval=interval), hosts).shortages(hosts)
+        # No H makes up for a lack of memory.
+        return _fits(model, run.codec_up, interval) and set(lacking) <= {"memory"}
+
+    fitting = next((h for h in doubled if h >= least and keeps_up(h)), doubled[-1])
     return sorted({run.sync_interval, fitting, 2 * fitting})
 
 
@@ -165,7 +176,7 @@ def _availability(
     return measure_availability(timelines, training, model.duration)
 
 
-def _size(model: FleetModel, run: RunSettings, available: Availability) -> Option:
+def _size(model: FleetModel, run: RunSettings, hosts: Hosts, available: Availability) -> Option:
     codec, interval = run.codec_up, run.sync_interval
     memory = costs.memory_bytes(with_scavenged(model, run))
     option = Option(
@@ -177,9 +188,12 @@ def _size(model: FleetModel, run: RunSettings, available: Availability) -> Optio
         uptime=available.uptime,
         link_bits_per_s=_rate(model, codec, interval),
         synchronizer_bytes=costs.PROCESS_BYTES + model.params * memory,
+        rank=size_rank(model, run, hosts),
     )
     if not _fits(model, codec, interval):
         return replace(option, objection="link too slow")
+    if lacking := option.rank.shortages(hosts):
+        return replace(option, objection=f"ranks lack {' and '.join(lacking)}")
     if _CYCLES * interval * (run.num_learners + model.scavenged) > MOST_STEPS_OF_ONE:
         return replace(option, objection="H too high to simulate")
     return option

@@ -10,13 +10,9 @@ from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import RATE, FleetModel
+from diloco_fleet.simulation.scale.model import MOST_OF_LINK, RATE, SIZE, FleetModel
 from synchronizer_server.capacity import costs
 
-MOST_OF_LINK: Final = 0.9
-"""The share of a link that a plan may use."""
-
-_SIZE: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40}
 _MOST_BUSY_CORES: Final = 1.0
 """Per process, on average. One thread moves its bytes, and one merges."""
 _CORES_PER_BUSY_CORE: Final = 2
@@ -32,7 +28,7 @@ class Hub:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
-    shard_memory: float = quantity(64 * 2.0**30, _SIZE, "memory that one shard may have")
+    shard_memory: float = quantity(64 * 2.0**30, SIZE, "memory that one shard may have")
     shard_link: float = quantity(10e9, RATE, "a shard's bandwidth per second and direction")
     shards: int | None = setting(None, "number of shards [default: the fewest that suffice]")
     standby: bool = setting(False, "add a standby, with shards of its own")

@@ -164,6 +164,64 @@ def test_the_plan_names_the_shards_and_the_source_of_its_figures(diloco, flags, 
         assert expected in text
 
 
+ISLAND = f"{SIZED} --params 70e9"
+
+
+def rank_of(diloco, flags: str) -> dict[str, float]:
+    return json.loads(diloco(f"{ISLAND} {flags} --json"))["sizing"]["rank"]
+
+
+def test_ranks_divide_a_learners_work_and_pay_for_their_exchange(diloco) -> None:
+    one, some, more = (rank_of(diloco, f"--ranks {x}") for x in (1, 8, 64))
+    assert one["memory_bytes"] > 4 * 70e9
+    assert (one["hub_bits_per_s"], one["island_bits_per_s"]) == (pytest.approx(16 * 70e9 / 48), 0)
+    assert some["island_bits_per_s"] == pytest.approx(64 * 70e9 / 48 / 8)
+    assert one["busy_cores"] / 8 < some["busy_cores"] < one["busy_cores"] / 2
+    for key in ("memory_bytes", "busy_cores", "hub_bits_per_s", "island_bits_per_s"):
+        assert more[key] == pytest.approx(some[key] / 8)
+
+
+def test_error_feedback_adds_a_residual_to_each_rank(diloco, tmp_path) -> None:
+    (tmp_path / "f.toml").write_text("[run]\nerror_feedback = true")
+    plain, fed = (rank_of(diloco, f"--ranks 8 {x}") for x in ("", "--config f.toml"))
+    assert fed["memory_bytes"] - plain["memory_bytes"] == pytest.approx(4 * 70e9 / 8)
+
+
+def test_ranks_beyond_the_slabs_of_a_fragment_do_not_help(diloco) -> None:
+    rank = rank_of(diloco, "--params 100M --chips 8000")
+    assert (rank["num_ranks"], rank["num_holders"]) == (1000, 16)
+
+
+@pytest.mark.parametrize(
+    ("flags", "objection", "remedy"),
+    [
+        ("--ranks 64", "", "fit the link and the ranks"),
+        ("--ranks 64 --rank-memory 4GB", "ranks lack memory", "Give more --rank-memory"),
+        ("--ranks 64 --rank-cores 0.1", "ranks lack cores", "Give more --rank-cores"),
+        ("--ranks 64 --rank-link 1Gbit", "ranks lack link", "Give a faster --rank-link"),
+        ("--chips 8", "ranks lack memory and cores", "or more --ranks"),
+        ("--ranks 64 --no-rank-routes", "ranks lack cores and link", "every rank a route"),
+    ],
+)
+def test_the_plan_recommends_only_what_the_ranks_sustain(diloco, flags, objection, remedy) -> None:
+    plan = json.loads(diloco(f"{ISLAND} {flags} --json"))
+    assert [x["objection"] for x in plan["options"]] == [objection]
+    assert (plan["recommended"] is None) == bool(objection)
+    assert remedy in diloco(f"{ISLAND} {flags}")
+
+
+def test_the_plan_raises_h_until_the_ranks_keep_up(diloco) -> None:
+    line = "plan --duration 1h -M 2 -K 1 --codec int4 --params 70e9 --link 1Tbit --json --ranks"
+    few, many = (json.loads(diloco(f"{line} {x}"))["recommended"] for x in (8, 64))
+    assert few["sync_interval"] > many["sync_interval"] == 24
+    assert few["rank"]["busy_cores"] <= 1
+
+
+@pytest.mark.parametrize("flag", ["--ranks 0", "--rank-memory 64", "--rank-cores nan"])
+def test_impossible_hosts_are_refused(diloco, flag) -> None:
+    assert "CONFIG_INVALID" in diloco(f"{SIZED} {flag}", code=64)
+
+
 @pytest.mark.parametrize(("params", "flags"), [("1B", "--shards 4"), ("7B", ""), ("70B", "")])
 def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params, flags) -> None:
     page = Path(__file__).parents[3] / "docs" / "scale-out.md"
@@ -171,7 +229,7 @@ def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params
     [command] = re.findall(r"^diloco (plan .*)", section, re.MULTILINE)
     line = re.sub(r"--params \S+", f"--params {params} {flags} --json", command)
     sizing = json.loads(diloco(line))["sizing"]
-    shard, leader = sizing["shard"], sizing["synchronizer"]
+    shard, leader, rank = sizing["shard"], sizing["synchronizer"], sizing["rank"]
     computed = {
         f"Learners, all in {sizing['codec']}": sizing["num_learners"],
         "Seconds per full sync": sizing["sync_s"],
@@ -182,6 +240,11 @@ def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params
         "Link per shard, each way": max(shard["in_bits_per_s"], shard["out_bits_per_s"]),
         "Leader's memory": leader["memory_bytes"],
         "Shared storage for snapshots": sizing["shared_snapshot_bytes"],
+        "Ranks per learner": rank["num_ranks"],
+        "Host memory per rank": rank["memory_bytes"],
+        "Busy cores per rank": rank["busy_cores"],
+        "A rank's link to the shards": rank["hub_bits_per_s"],
+        "A rank's link to the other ranks": rank["island_bits_per_s"],
     }
     lines = re.findall(r"^\|(.*)\|$", section, re.MULTILINE)
     header, _, *rows = ([cell.strip() for cell in x.split("|")] for x in lines)
@@ -193,5 +256,5 @@ def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params
 def rounded_like(cell: str, value: float) -> str:
     """Formats a value with the unit and the decimals of a table's cell."""
     number, _, unit = cell.partition(" ")
-    factor = {"": 1, "GB": 1e9, "TB": 1e12, "Gbit/s": 1e9}[unit]
+    factor = {"": 1, "GB": 1e9, "TB": 1e12, "Gbit/s": 1e9, "Mbit/s": 1e6}[unit]
     return f"{value / factor:.{len(number.partition('.')[2])}f} {unit}".strip()

@@ -1,0 +1,125 @@
+"""Sizes the ranks of a learner, each of which holds and sends a range of every fragment."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from decoupled_diloco.config.fields import quantity, setting
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import SLAB
+from diloco_fleet.simulation.scale.model import MOST_OF_LINK, RATE, SIZE, FleetModel
+from synchronizer_server.capacity import costs
+
+
+class UnitCost(NamedTuple):
+    """Peak bytes of host memory per parameter, and CPU time per parameter and full sync."""
+
+    memory_bytes: float
+    cpu_ns: float
+
+
+ALONE: Final = UnitCost(memory_bytes=5.6, cpu_ns=4.5)
+"""A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`."""
+
+EXCHANGE: Final = UnitCost(memory_bytes=0.3, cpu_ns=5.4)
+"""What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
+
+MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
+
+_EXCHANGED_BYTES: Final = 2 * costs.FP32_BYTES
+"""Per parameter and full sync, between the ranks: once for the push, and once for the update."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hosts:
+    """What the learners' machines can spare beside training.
+
+    Raises:
+        UsageError: CONFIG_INVALID, naming the setting.
+    """
+
+    ranks: int | None = setting(None, "processes of one learner [default: one per chip]")
+    rank_memory: float = quantity(64 * 2.0**30, SIZE, "host memory that one rank can spare")
+    rank_cores: float = setting(1.0, "cores that one rank can spare, on average")
+    rank_link: float = quantity(10e9, RATE, "a rank's bandwidth to the others, for gloo")
+    rank_routes: bool = setting(True, "every rank reaches the synchronizer, not only rank 0")
+
+    def __post_init__(self) -> None:
+        for name, least, example in (
+            ("ranks", 1, "8"),
+            ("rank_memory", 1e6, "64GiB"),
+            ("rank_cores", 0.01, "1"),
+            ("rank_link", 1e3, "10Gbit"),
+        ):
+            if (value := getattr(self, name)) is not None and not least <= value <= 1e15:
+                why = f"{name} is {value}; give {least:g} to 1e15, such as {example}"
+                raise UsageError(Reason.CONFIG_INVALID, why)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RankLoad:
+    """The needs of a learner's busiest rank, beyond those of training. Every figure is computed.
+
+    Attributes:
+        num_ranks: the ranks of one learner.
+        num_holders: those that hold a range. A range is at least one slab.
+        memory_bytes: peak host memory.
+        busy_cores: cores that are busy on average.
+        hub_bits_per_s: traffic with the synchronizer, in the busier direction.
+        island_bits_per_s: traffic with the other ranks, in each direction.
+    """
+
+    num_ranks: int
+    num_holders: int
+    memory_bytes: float
+    busy_cores: float
+    hub_bits_per_s: float
+    island_bits_per_s: float
+
+    def shortages(self, hosts: Hosts) -> list[str]:
+        """Returns which of ``memory``, ``cores`` and ``link`` the hosts lack."""
+        lacks = {
+            "memory": self.memory_bytes > hosts.rank_memory,
+            "cores": self.busy_cores > hosts.rank_cores,
+            "link": self.island_bits_per_s > MOST_OF_LINK * hosts.rank_link,
+        }
+        return [name for name, is_lacking in lacks.items() if is_lacking]
+
+
+def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
+    """Sizes the busiest rank for equal fragments, in an island whose model is sharded."""
+    num_ranks = hosts.ranks or max(int(model.chips // run.num_learners), 1)
+    holders = min(num_ranks, math.ceil(model.params / run.num_fragments / SLAB))
+    is_island, sync_s = num_ranks > 1, run.sync_interval * model.step
+    wire = [costs.wire_bytes(x) for x in (run.codec_up, run.codec_down)]
+    more_wire = sum(wire) - 2 * costs.wire_bytes(MEASURED_RUN.codec_up)
+    in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
+    in_flight *= _share_in_flight(run) / _share_in_flight(MEASURED_RUN)
+    memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
+    memory += more_wire * _share_in_flight(run)
+    cpu_ns = ALONE.cpu_ns + is_island * EXCHANGE.cpu_ns + more_wire * _ns_per_wire_byte()
+    own = model.params / holders
+    relayed = 0.0 if hosts.rank_routes else model.params - own
+    # Rank 0 receives each relayed byte, and sends it again.
+    relay_ns = 2 * relayed * sum(wire) * _ns_per_wire_byte()
+    return RankLoad(
+        num_ranks=num_ranks,
+        num_holders=holders,
+        memory_bytes=own * memory + relayed * sum(wire) * _share_in_flight(run),
+        busy_cores=(own * cpu_ns + relay_ns) * 1e-9 / sync_s,
+        hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
+        island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,
+    )
+
+
+def _share_in_flight(run: RunSettings) -> float:
+    return min((run.overlap + 1) / run.num_fragments, 1.0)
+
+
+def _ns_per_wire_byte() -> float:
+    """Returns what one more byte on the wire was measured to cost the synchronizer."""
+    more_bytes = 2 * costs.MEASURED_LEARNERS * (costs.wire_bytes("bf16") - costs.wire_bytes("int4"))
+    return (costs.CPU_NS["bf16"] - costs.CPU_NS["int4"]) / more_bytes
