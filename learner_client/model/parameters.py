@@ -293,7 +293,8 @@ class ModuleParameters:
         return view
 
     def _part_of(self, piece: Piece) -> torch.Tensor:
-        return self.weights(piece.tensor)[_index(piece)]
+        weights = self.weights(piece.tensor)
+        return weights if weights.shape == piece.shape else weights[_index(piece)]
 
     def _watch(self, regions: Sequence[Region]) -> None:
         trained = [region for region in regions if self.named[region[0]].requires_grad]
@@ -356,8 +357,9 @@ def _memory_of(tensor: torch.Tensor) -> kernels.Floats:
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
     """Yields each piece with its slice of the vector, in the piece's shape."""
-    for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
-        yield piece, vector.narrow(0, offset, piece.num_elements).view(piece.shape)
+    parts = vector.split_with_sizes([piece.num_elements for piece in fragment.pieces])
+    for piece, part in zip(fragment.pieces, parts, strict=True):
+        yield piece, part.view(piece.shape)
 
 
 def _spec(
