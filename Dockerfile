@@ -3,11 +3,13 @@
 #
 #   TORCH_INDEX   package index of torch's build; the CPU one by default, another one for CUDA:
 #                 docker build --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126 .
+#   COMPILER      yes adds the compiler and headers that torch.compile needs; auto does for a GPU build
 #   BASE          a Debian with Python 3.11 or later, by tag or digest
 #   VERSION, REVISION   for the labels
 #
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
 ARG BASE=python:3.11-slim-bookworm
+ARG COMPILER=auto
 ARG VERSION=0.3.0
 ARG REVISION=unknown
 
@@ -27,9 +29,10 @@ RUN --mount=type=cache,target=/root/.cache/pip \
         --requirement requirements.txt
 
 # The packages that only the learner's image has, under /added. The parts of torch that serve only
-# extension builds and its own tests are left out.
+# extension builds and its own tests are left out. Its headers stay if there will be a compiler.
 FROM dependencies AS learner-dependencies
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
+ARG COMPILER
 RUN --mount=type=bind,source=wheels,target=/wheels \
     --mount=type=cache,target=/root/.cache/pip \
     set -eu; \
@@ -40,7 +43,13 @@ RUN --mount=type=bind,source=wheels,target=/wheels \
         --requirement requirements.txt --find-links /wheels ${index} \
         --root /added --no-warn-script-location; \
     torch=/added$(/opt/diloco/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch; \
-    rm -rf "${torch}/include" "${torch}/share" "${torch}/test"; \
+    case "${COMPILER}" in \
+        yes) ;; \
+        no) rm -rf "${torch}/include" ;; \
+        auto) [ -e "${torch}/lib/libtorch_cuda.so" ] || [ -e "${torch}/lib/libtorch_hip.so" ] || rm -rf "${torch}/include" ;; \
+        *) echo "COMPILER is '${COMPILER}'; one of auto, yes, no" >&2; exit 1 ;; \
+    esac; \
+    rm -rf "${torch}/share" "${torch}/test"; \
     find "${torch}/bin" -mindepth 1 ! -name torch_shm_manager -delete
 
 FROM ${BASE} AS wheel
@@ -112,6 +121,20 @@ CMD ["serve", "--store", "/var/lib/diloco/store"]
 FROM runtime AS learner
 # Below the project's own layer, so that a change of the source does not ship torch again.
 COPY --from=learner-dependencies /added/opt/diloco /opt/diloco
+# torch.compile builds Triton's launchers in C and its CPU kernels in C++, both against Python.h.
+RUN set -eu; \
+    if [ -d "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/torch/include" ]; then \
+        include=$(python -c 'import sysconfig; print(sysconfig.get_path("include"))'); \
+        headers=""; \
+        if [ ! -f "${include}/Python.h" ]; then headers="lib${include##*/}-dev"; fi; \
+        apt-get update; \
+        apt-get install --yes --no-install-recommends g++ ${headers}; \
+        rm -rf /var/lib/apt/lists/*; \
+    fi
+# GKE mounts the driver under /usr/local/nvidia, and leaves it to the image to look there.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64 \
+    PATH=${PATH}:/usr/local/nvidia/bin \
+    NVIDIA_DRIVER_CAPABILITIES=compute,utility
 RUN --mount=type=bind,from=wheel,source=/dist,target=/dist \
     pip --python /opt/diloco/bin/python install --quiet --no-deps --no-index --no-cache-dir /dist/*.whl \
  && diloco version | grep --line-regexp 'kernels C'

@@ -5,6 +5,7 @@
 #
 # TORCH_INDEX names another package index for torch. Without it and where PyTorch's index of CPU builds is
 # out of reach, the wheel that pip finds is put into wheels/ first, from pip's cache if it is there.
+# COMPILER and BASE are passed on to the Dockerfile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,6 +32,7 @@ for target in synchronizer learner link; do
     arguments=(--target "$target" --tag "decoupled-diloco/$target:$TAG"
         --build-arg "VERSION=$version" --build-arg "REVISION=$revision")
     [[ -z ${TORCH_INDEX:-} ]] || arguments+=(--build-arg "TORCH_INDEX=$TORCH_INDEX")
+    [[ -z ${COMPILER:-} ]] || arguments+=(--build-arg "COMPILER=$COMPILER")
     [[ -z ${BASE:-} ]] || arguments+=(--build-arg "BASE=$BASE")
     docker buildx build --load --quiet "${arguments[@]}" . >/dev/null
     docker image inspect "decoupled-diloco/$target:$TAG" --format '{{.Size}}' |
