@@ -57,6 +57,7 @@ help:
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
+	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; needs TORCH=cuda'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
@@ -111,6 +112,13 @@ test test-fleets test-release-suite: $(STAMP)
 test-integrations: $(LAYER)/.installed
 	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) \
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
+
+# One process, because each test takes all GPUs. TEST_DEVICE=cpu runs the same checks without any.
+TEST_DEVICE ?= cuda
+.PHONY: test-gpu
+test-gpu: $(STAMP)
+	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes \
+		tests/gpu tests/learner/model/test_parameters.py::test_a_gpu_capture_is_unaffected_by_the_next_step $(ARGS)
 
 .PHONY: test-services
 test-services: $(STAMP)

@@ -72,6 +72,7 @@ x-learner: &learner
   image: ${LEARNER_IMAGE:-decoupled-diloco/learner:${IMAGE_TAG:-dev}}
   user: "10001:10001"
   entrypoint: [diloco-learner]
+  tmpfs: ["/tmp:exec"] # torch.compile loads its kernels from there
   shm_size: 1gb # DataLoader workers pass their batches through it
   # Under --scale, each container keeps its learner id in its own volume (`self`). With leased data,
   # any number of them may join and leave. A drained learner exits with 0, so it is not restarted.

@@ -37,6 +37,8 @@ learner:
   queue: ""
   # Temporary disk space in GiB at DILOCO_RUN_DIR, which is also the command's HOME.
   scratchGi: 2
+  # Disk space in GiB in /tmp for the kernels that a command compiles, as torch.compile does.
+  compileCacheGi: 8
   # The size of /dev/shm for a command. It counts towards the pod's memory.
   sharedMemory: 1Gi
   # Overrides fields of the container's security context, such as readOnlyRootFilesystem.

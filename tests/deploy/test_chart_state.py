@@ -57,10 +57,20 @@ def test_islands_of_several_pods_need_a_shared_location():
 
 @pytest.mark.parametrize("kind", ["checkpoints", "snapshots"])
 def test_the_download_of_a_checkpoint_does_not_get_the_pod_evicted(kind):
-    resources = render(**COMMAND, **EGRESS, **{kind: {"location": "s3://bucket/run"}})
+    values = {kind: {"location": "s3://bucket/run"}, "learner": {"compileCacheGi": 0}}
+    resources = render(**COMMAND, **EGRESS, **values)
     volumes = learner_jobs(resources)[0]["spec"]["template"]["spec"]["volumes"]
     assert {"name": "tmp", "emptyDir": {"sizeLimit": "10496Mi"}} in volumes
     assert containers(resources, "learner")[0]["resources"]["limits"]["ephemeral-storage"] == "13Gi"
+
+
+def test_compiled_kernels_do_not_get_the_pod_evicted():
+    resources = render(**COMMAND, learner={"gpus": 1})
+    volumes = learner_jobs(resources)[0]["spec"]["template"]["spec"]["volumes"]
+    assert {"name": "tmp", "emptyDir": {"sizeLimit": "8448Mi"}} in volumes
+    learner = containers(resources, "learner")[0]
+    assert learner["resources"]["limits"]["ephemeral-storage"] == "12Gi"
+    assert environment(learner)["TRITON_CACHE_DIR"].startswith("/tmp/")
 
 
 def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learner():

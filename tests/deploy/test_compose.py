@@ -160,6 +160,11 @@ def test_prometheus_scrapes_every_synchronizer_and_learner_and_nothing_that_is_n
         assert set(SERVICES[name]["networks"]) & set(SERVICES["prometheus"]["networks"]), name
 
 
+def test_a_learner_may_load_the_kernels_that_it_compiles() -> None:
+    learners = [x for x in SERVICES.values() if x["labels"][ROLE] == "learner"]
+    assert {mount for x in learners for mount in x["tmpfs"]} == {"/tmp:exec"}
+
+
 def test_small_disks_take_the_place_of_the_stores() -> None:
     for values in services("small-disks").values():
         [disk] = values["tmpfs"]

@@ -1,13 +1,18 @@
+{{/* GiB in /tmp beyond small files: a downloaded checkpoint, and a command's compiled kernels. */}}
+{{- define "diloco.tmpGi" }}
+{{- add (include "diloco.downloadGi" .) (ternary .Values.learner.compileCacheGi 0 (not (empty .Values.command)) | int) }}
+{{- end }}
+
 {{- define "diloco.cpuLearnerResources" -}}
 requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
-limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: {{ add 1 .Values.learner.scratchGi (include "diloco.downloadGi" .) }}Gi}
+limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: {{ add 1 .Values.learner.scratchGi (include "diloco.tmpGi" .) }}Gi}
 {{- end }}
 
 {{- define "diloco.learnerResources" }}
 {{- $own := .Values.learner }}
 {{- if $own.gpus -}}
 requests: {cpu: "{{ mul 4 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: 1Gi}
-limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: {{ add 2 $own.scratchGi (include "diloco.downloadGi" .) }}Gi}
+limits: {cpu: "{{ mul 8 $own.gpus }}", memory: {{ mul 8 $own.gpus }}Gi, ephemeral-storage: {{ add 2 $own.scratchGi (include "diloco.tmpGi" .) }}Gi}
 {{- else -}}
 {{ include "diloco.cpuLearnerResources" . }}
 {{- end }}
@@ -94,6 +99,9 @@ env:
   # The image may have no account for this user, and PyTorch asks for its name.
   - {name: USER, value: diloco}
   - {name: HOME, value: /var/lib/diloco/run}
+  # Inductor caches in /tmp by itself. These two would otherwise fill HOME.
+  - {name: TRITON_CACHE_DIR, value: /tmp/triton}
+  - {name: CUDA_CACHE_PATH, value: /tmp/cuda}
   # torchrun reads these in place of its flags.
   - {name: PET_NPROC_PER_NODE, value: "{{ $own.processes | default $own.gpus | default 1 | int }}"}
   {{- if $isSpread }}
@@ -197,7 +205,7 @@ template:
       - name: run
         emptyDir: {sizeLimit: {{ int $own.scratchGi }}Gi}
       - name: tmp
-        emptyDir: {sizeLimit: {{ include "diloco.downloadGi" $root | mul 1024 | add 256 }}Mi}
+        emptyDir: {sizeLimit: {{ include "diloco.tmpGi" $root | mul 1024 | add 256 }}Mi}
       {{- if $v.command }}
       - name: shm
         emptyDir: {medium: Memory, sizeLimit: {{ $own.sharedMemory | quote }}}
