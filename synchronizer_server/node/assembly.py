@@ -138,9 +138,7 @@ async def assemble(
     check_codecs(settings)
     store, membership, runner = resources.store, resources.membership, resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
-    layout = None
-    if loaded is not None:
-        layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
+    layout = await _stored_layout(resources, settings) if loaded is not None else None
     settings = settings if layout is None else settings.resolved(layout.strategy)
     claim = claim or _lone_claim(settings, store)
     restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
@@ -171,6 +169,12 @@ async def assemble(
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
     return Assembled(engine=engine, joins=_join_handler(engine, resources, loaded))
+
+
+async def _stored_layout(resources: Resources, settings: RunSettings) -> Layout:
+    """Runs off the event loop, which must renew the lease while a large layout is built."""
+    store = resources.store
+    return await resources.store_runner.submit(lambda: layout_from(store.read_run(), settings))
 
 
 def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:

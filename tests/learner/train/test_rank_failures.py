@@ -99,7 +99,7 @@ def test_other_machines_are_known_from_flag_or_variable(command, nodes, expected
     assert spans_machines(shlex.split(command), {"PET_NNODES": nodes}) is expected
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_of_two_real_pods_only_the_one_with_the_bug_counts(tmp_path):
     (tmp_path / "train.py").write_text(
         "import torch.distributed as dist\n"
