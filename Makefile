@@ -9,6 +9,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 # A second environment that adds the integrations' libraries to .venv.
 LAYER := .venv-integrations
+# Likewise, for the generator of the site.
+DOCS_LAYER := .make/docs
 
 # Which torch: cpu, cuda or existing. Defaults to the choice that the environment was made with.
 TORCH ?= $(or $(shell cat $(VENV)/diloco-torch 2>/dev/null),cpu)
@@ -37,7 +39,7 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
 RELEASE_PARTS := test-release-suite test-services test-lowest test-newest storm load fuzz \
-	test-containers test-k8s
+	docs test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -79,7 +81,7 @@ help:
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
 	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
-	@echo 'make docs         write the settings and metric tables in docs/, and the API reference into artifacts/api/'
+	@echo 'make docs         write the tables in docs/, and build the site with the API reference into artifacts/site/'
 	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
 	@echo 'make lock         resolve pyproject.toml anew and write all locks; lock-integrations: only theirs'
 	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
@@ -191,9 +193,15 @@ chaos: $(STAMP)
 storm: $(STAMP)
 	@$(BIN)/python -u -m benchmarks.proofs.storm --seconds 60 --pace 0.1 --plays 3 --no-write $(ARGS)
 
+$(DOCS_LAYER)/.installed: $(STAMP) requirements-docs.lock scripts/integrations_environment.py
+	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs
+	@touch $@
+
 .PHONY: docs
-docs: $(STAMP)
+docs: $(DOCS_LAYER)/.installed
 	@$(BIN)/python scripts/write_docs.py
+	@NO_MKDOCS_2_WARNING=1 $(DOCS_LAYER)/bin/python -m mkdocs build
+	@echo 'To read and search it: python3 -m http.server --bind 127.0.0.1 --directory artifacts/site'
 
 .PHONY: manifests
 manifests: $(STAMP)
@@ -277,6 +285,7 @@ lock:
 lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER) --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-torchtitan --layer torchtitan --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs --lock
 
 .PHONY: clean
 clean:

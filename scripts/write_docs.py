@@ -1,4 +1,4 @@
-"""Generates the settings page and names, the metric tables and the API reference (`make docs`)."""
+"""Generates the settings page, the names of all settings and the metric tables (`make docs`)."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ import textwrap
 from pathlib import Path
 
 import click
-import pdoc
-import pdoc.render
 
 from decoupled_diloco.config.fields import Setting, parse_text, settings_of, toml_value, with_unit
 from decoupled_diloco.telemetry.metrics import BUILD_INFO
@@ -76,7 +74,7 @@ data = ["my-texts/"]
 `diloco plan` read `[model]` and `[run]`, with variables named `DILOCOSIM_<NAME>`.
 
 A store records the following settings in `settings.json`, uses them as defaults, and refuses
-conflicting values. An older store takes them from its tape.
+conflicting values.
 
 | setting | may change at a restart |
 | --- | --- |
@@ -162,20 +160,12 @@ def reference() -> str:
     return text
 
 
-def write_api(folder: Path) -> None:
-    """Writes the HTML reference of `learner_client` and the run settings."""
-    pdoc.render.configure(docformat="google")
-    pdoc.pdoc("learner_client", "decoupled_diloco.settings", output_directory=folder)
-
-
 def main() -> None:
     """Writes all generated documentation."""
-    api = ROOT / "artifacts" / "api"
     CONFIGURATION.write_text(configuration(), encoding="utf-8")
     NAMES.write_text(names(), encoding="utf-8")
     REFERENCE.write_text(reference(), encoding="utf-8")
-    write_api(api)
-    for path in (CONFIGURATION, NAMES, REFERENCE, api / "index.html"):
+    for path in (CONFIGURATION, NAMES, REFERENCE):
         print(f"wrote {path.relative_to(ROOT)}")
 
 

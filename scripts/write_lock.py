@@ -3,7 +3,7 @@
 
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
 The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
-needs an older ``datasets`` than they do, and has another (--torchtitan).
+needs an older ``datasets`` than they do, and has another (--torchtitan). So has the site (--docs).
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
-LAYERS = {name: ROOT / f"requirements-{name}.lock" for name in ("integrations", "torchtitan")}
+LAYERS = {
+    name: ROOT / f"requirements-{name}.lock" for name in ("integrations", "torchtitan", "docs")
+}
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan")
 ALWAYS = ("setuptools",)
@@ -35,7 +37,7 @@ HEADER = """\
 # `make lint test` and commit both. The pins of pyproject.toml stand (grpcio-tools among them).
 """
 LAYER_HEADER = """\
-# What the tests of {name} lay over requirements.lock: what is not there, or is needed in
+# What the environment for {name} lays over requirements.lock: what is not there, or is needed in
 # another version. Never torch. Refreshed by `make lock`, or alone by `make lock-integrations`.
 """
 
@@ -59,6 +61,8 @@ def wanted_by_layer(layer: str) -> list[str]:
     """The extras of a layer, its tests' libraries, and the project's own dependencies."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     extras = project["project"]["optional-dependencies"]
+    if layer == "docs":
+        return list(project["dependency-groups"]["docs"])
     if layer == "torchtitan":
         return [*project["project"]["dependencies"], *extras["torchtitan"]]
     return [

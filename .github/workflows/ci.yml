@@ -34,6 +34,23 @@ jobs:
       # Tests of network namespaces and full disks need root.
       - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" CI=true .ci/run ${{ matrix.stage }}
 
+  docs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make docs
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: artifacts/site
+          if-no-files-found: error
+
   sdist:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

@@ -20,7 +20,7 @@ def test_the_documents_link_to_every_table(kind):
     linked = {
         (page.parent / target).resolve()
         for page in PAGES
-        for target in re.findall(r"\]\(([^)#]+)", page.read_text(encoding="utf-8"))
+        for target in re.findall(r"\]\(([^)#]+\.md)", page.read_text(encoding="utf-8"))
     }
     folder = FOLDERS[kind].resolve()
     assert {path for path in linked if path.parent == folder} == set(folder.glob("*.md")) != set()

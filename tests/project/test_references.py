@@ -8,9 +8,9 @@ from dataclasses import make_dataclass
 
 import pytest
 
-import learner_client
 from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import Reason
+from scripts.docs_site import linked_files, menu
 from scripts.write_docs import (
     CONFIGURATION,
     NAMES,
@@ -20,7 +20,6 @@ from scripts.write_docs import (
     meaning,
     names,
     reference,
-    write_api,
 )
 
 
@@ -59,7 +58,16 @@ def test_a_setting_without_a_description_is_refused():
         meaning(cls, settings_of(cls)[0])
 
 
-def test_the_api_reference_builds_without_a_warning_and_has_every_public_name(tmp_path):
-    write_api(tmp_path)
-    page = (tmp_path / "learner_client.html").read_text(encoding="utf-8")
-    assert {*learner_client.__all__, "Learner.step"} <= set(re.findall(r'id="([\w.]+)"', page))
+def test_the_site_has_the_files_that_links_lead_to_and_the_menu_of_the_readme(tmp_path):
+    pages = {
+        "README.md": "[x](LICENSE)\n## Documentation\n| Goal | Pages |\n| Start | [a](docs/a.md) |",
+        "docs/a.md": "[b](../results/b.md#top), [gone](gone.md), [web](https://example.com/c.md)",
+        "results/b.md": "![plot](b.png) [back](../README.md)",
+        "results/b.png": "",
+        "LICENSE": "",
+    }
+    for name, text in {**pages, "results/unlinked.md": ""}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert linked_files(tmp_path) == set(pages)
+    assert menu(tmp_path) == [{"Home": "README.md"}, {"Start": ["docs/a.md"]}]
