@@ -23,6 +23,7 @@ from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.process_state import ProcessState
@@ -269,6 +270,7 @@ class Learner(Batching):
         if self._exchange.failure is not None:
             raise self._exchange.failure
         self._watchdog.on_step()
+        self._exchange.signals = self._probe.after_step()
         self._check_model()
         if has_diverged := self._divergence.needs_restore():
             self._exchange.void_progress()
@@ -518,7 +520,7 @@ class Learner(Batching):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. Exceptions propagate."""
-        self.close(self._on_exit(kind))
+        self.close(self._on_exit(kind, error))
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
         """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.
@@ -529,6 +531,7 @@ class Learner(Batching):
             return
         with self._resources, self.paused():
             self._hooks.remove()
+            self._probe.fingerprints.close()
             self._buffers.before_leaving()
             self._checkpointer.save_at_stop(
                 lambda: self._model is not None and self._model.replacement.have_changed()
@@ -536,13 +539,11 @@ class Learner(Batching):
             self._leave(reason, timeout_s)
             self._checkpointer.close()
 
-    def _on_exit(self, kind: type[BaseException] | None) -> str:
+    def _on_exit(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
-        if kind is None:
-            return "done"
-        if issubclass(kind, Exception):
+        if kind is not None and issubclass(kind, Exception):
             self._checkpointer.skip_last_checkpoint()
-        return f"the training loop raised {kind.__name__}"
+        return termination.reason_for_leaving(kind, error)
 
     def _leave(self, reason: str, timeout_s: float) -> None:
         assert self._worker is not None, "entered"
@@ -551,6 +552,8 @@ class Learner(Batching):
         if termination.is_requested():
             # Launchers restart a terminated learner, but not one that an operator drained.
             reason, draining = "SIGTERM", False
+        elif reason == SCRIPT_ENDED:
+            reason = termination.stop_signal() or reason
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
@@ -586,7 +589,7 @@ class Learner(Batching):
         trace: TracebackType | None,
     ) -> None:
         """Leaves the run. Exceptions propagate."""
-        await self.aclose(self._on_exit(kind))
+        await self.aclose(self._on_exit(kind, error))
 
     async def aclose(self, reason: str = "done") -> None:
         """Leaves the run and waits for the background task to end."""
@@ -645,6 +648,9 @@ class Learner(Batching):
         self._schedule.follow(self.global_step)
         if self._model is not None and self._uses_grpc:
             self._resources.enter_context(self._model.replacement.watching())
+        # The leader hands out leased data, and rightly hands out a lost lease again.
+        if self._uses_grpc and self._defaults.check_batches and self.settings.data_mode == "shards":
+            self._probe.watch_batches(self.local_step)
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=self._stepped_at)
         self._is_training = True
@@ -777,6 +783,7 @@ class Learner(Batching):
     def _set_up_model(
         self, model: nn.Module | Parameters, frozen_weights: str | None, options: Mapping[str, Any]
     ) -> None:
+        self._probe.attach(model, options.get("optimizers", ()))
         if isinstance(model, nn.Module):
             check_single_process(model)
             model = ModuleParameters(without_ddp(model), frozen_weights=frozen_weights, **options)

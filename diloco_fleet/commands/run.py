@@ -21,6 +21,7 @@ from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
+from decoupled_diloco.values.endings import LOOP_ADVICE, describe_early_end, is_early
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import CORPUS_FLAGS, corpus_options, refuse_on_resume
@@ -83,7 +84,7 @@ _FLEET_FLAGS = (
     *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "shards", "owners", "device", "evaluate_every", "port", "tracker"),
     *("gpus_per_learner", "checkpoints", "checkpoint_every_s", "snapshots"),
-    *("step_timeout_s", "stop_timeout_s"),
+    *("step_timeout_s", "stop_timeout_s", "fail_if_ended_early"),
 )
 
 _HELP_GROUPS = {
@@ -103,7 +104,7 @@ _HELP_GROUPS = {
     "Large models": ("shards", "owners"),
     "Fault tolerance": (
         *("restart", "max_restarts", "step_timeout_s", "stop_timeout_s"),
-        *("standby", "redis", "replication"),
+        *("fail_if_ended_early", "standby", "redis", "replication"),
     ),
     "Checkpoints and snapshots": (
         *("recover", "checkpoints", "checkpoint_every_s"),
@@ -317,6 +318,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
         journal=journal,
         is_complete=lambda: is_complete(files, resolved.run.value.total_global_steps),
+        gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
     )
     with closing(journal), hold_run(files):
         outcome = _supervise(
@@ -337,28 +339,38 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
     if outcome.error is not None:
         raise outcome.error
     if outcome.name == ENDED_EARLY:
-        _explain_early_end(resolved.run.value, newest, screen)
+        _explain_early_end(resolved, newest, screen)
     return outcome.exit_code
 
 
-def _explain_early_end(run: RunSettings, newest: Round | None, screen: Screen) -> None:
-    """Reports how far a run got whose commands all exited early.
+def _gives_up(resolved: Resolved, poller: StatusPoller, num_learners: int) -> bool:
+    """Whether the run must fail because the remaining learners would wait for a quorum forever."""
+    status = poller.snapshot().status
+    return (
+        resolved.fleet.value.fail_if_ended_early
+        and status is not None
+        and num_learners < status.quorum
+        and is_early(status.global_step, resolved.run.value.total_global_steps)
+    )
+
+
+def _explain_early_end(resolved: Resolved, newest: Round | None, screen: Screen) -> None:
+    """Reports how far a run got whose commands exited early.
 
     Raises:
-        DilocoError: COMMAND_FAILED if no round was merged.
+        DilocoError: COMMAND_FAILED if no round was merged, ENDED_EARLY if that is to be a failure.
     """
-    advice = "iterate over learner.batches(loader), or loop until learner.finished"
     if newest is None:
         raise DilocoError(
             Reason.COMMAND_FAILED,
             "every learner ended before the first round was merged, so the fleet's model is "
-            f"untrained; {advice}",
+            f"untrained; {LOOP_ADVICE}",
         )
-    if run.total_global_steps:
-        screen.show(
-            f"the commands ended at global step {newest.global_step} of {run.total_global_steps}; "
-            f"to train to the end, {advice}"
-        )
+    if total := resolved.run.value.total_global_steps:
+        message = describe_early_end("the commands", newest.global_step, total)
+        if resolved.fleet.value.fail_if_ended_early and is_early(newest.global_step, total):
+            raise DilocoError(Reason.ENDED_EARLY, message)
+        screen.show(message)
 
 
 def _supervise(

@@ -102,6 +102,9 @@ class FleetSettings:
     restart_wait_s: float = setting(
         15.0, "maximum delay before a restart, in seconds; the delay doubles up to this"
     )
+    fail_if_ended_early: bool = setting(
+        False, "exit with 64 if the commands end by themselves before 90 % of the global steps"
+    )
     recover: str = choice(
         "peer",
         "source of a restarted learner's optimizer state: peer (another learner, or else its own "

@@ -34,7 +34,7 @@ _CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_DRAINED, -signal.S
 """Exit codes of a process that stopped cleanly on SIGTERM."""
 
 ENDED_EARLY: Final = "ended early"
-"""Outcome of a run whose commands all exited with 0 before the last global step."""
+"""Outcome of a run whose commands exited with 0 before the last global step."""
 
 _SURVEY_S: Final = 1.0
 
@@ -103,6 +103,8 @@ class Supervisor:
         leader: returns the name of the leading synchronizer, if known.
         clock: monotonic, seconds.
         pages: URL of each synchronizer's status page.
+        gives_up: given the number of commands that still train after one has ended by itself,
+            returns whether to end the run instead of waiting for them.
     """
 
     def __init__(
@@ -123,6 +125,7 @@ class Supervisor:
         leader: Callable[[], str | None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         pages: Sequence[str] = (),
+        gives_up: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self.phase = Phase.RUNNING
         self._files = files
@@ -141,6 +144,7 @@ class Supervisor:
         self._bounds = bounds
         self._journal = journal
         self._is_complete = is_complete
+        self._gives_up = gives_up
         self._leader = leader
         self._clock = clock
         self._started = time.time()
@@ -303,6 +307,15 @@ class Supervisor:
             else:
                 self._ended_early = True
                 self._drain("every learner has ended before the last global step: draining")
+        elif any(x.state is State.LEFT for x in self._learners) and self._gives_up(
+            sum(not x.ended for x in self._learners)
+        ):
+            self._ended_early = True
+            self._drain(
+                "too few learners remain for a round: draining",
+                # A script that has left the run is probably saving its results.
+                exempt=lambda learner: learner.attempt.progress().has_left,
+            )
 
     def _fail(self, process: Process) -> None:
         self._culprit = process
@@ -332,10 +345,10 @@ class Supervisor:
         wait: Step = (None, self._bounds.drain_s)
         self._end_with(learners=self._stop_steps(), evaluator=[wait, *self._stop_steps()])
 
-    def _drain(self, message: str) -> None:
+    def _drain(self, message: str, exempt: Callable[[Process], bool] = lambda _: False) -> None:
         self.phase = Phase.DRAINING
         self._journal.record("drain", message)
-        self._end_with(learners=self._stop_steps(), evaluator=self._stop_steps())
+        self._end_with(learners=self._stop_steps(), evaluator=self._stop_steps(), exempt=exempt)
 
     def _end_with(
         self,

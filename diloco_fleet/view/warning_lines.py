@@ -11,9 +11,16 @@ _MAX_LISTED: Final = 5
 
 def warning_line(warning: admin_pb2.RunWarning) -> str:
     """Describes one warning."""
+    return f"resolved: {_head(warning)}" if warning.resolved else _full_line(warning)
+
+
+def _head(warning: admin_pb2.RunWarning) -> str:
     times = f", {warning.count} times" if warning.count > 1 else ""
-    head = f"{warning.subject}: {warning.reason} (global step {warning.global_step}{times})"
-    return f"resolved: {head}" if warning.resolved else f"warning: {head}: {warning.message}"
+    return f"{warning.subject}: {warning.reason} (global step {warning.global_step}{times})"
+
+
+def _full_line(warning: admin_pb2.RunWarning) -> str:
+    return f"warning: {_head(warning)}: {warning.message}"
 
 
 def warning_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
@@ -39,6 +46,13 @@ class WarningFeed:
             (status.claim.term, x.reason, x.subject, x.count.bit_length(), x.resolved): x
             for x in status.warnings
         }
-        lines = [warning_line(x) for key, x in current.items() if key not in self._shown]
+        lines = []
+        for key, warning in current.items():
+            if key in self._shown:
+                continue
+            # A warning that came and went between two statuses still has a remedy to show.
+            if warning.resolved and (*key[:-1], False) not in self._shown:
+                lines.append(_full_line(warning))
+            lines.append(warning_line(warning))
         self._shown = set(current)
         return lines

@@ -33,6 +33,8 @@ learner:
   stepTimeoutSeconds: 3600
   # Seconds for the last step, checkpoint and your own save. The pod's grace period is 10 s longer.
   stopTimeoutSeconds: 50
+  # Makes the container fail if your command ends by itself before 90 % of the global steps.
+  failIfEndedEarly: false
   # The name of a Kueue LocalQueue.
   queue: ""
   # Temporary disk space in GiB at DILOCO_RUN_DIR, which is also the command's HOME.

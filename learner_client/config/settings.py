@@ -76,6 +76,9 @@ class ClientSettings(SecuritySettings):
     stop_timeout_s: float = setting(
         25.0, "seconds that a script gets after SIGTERM to finish its step and save its state"
     )
+    check_batches: bool = setting(
+        True, "hook the model's inputs, so that the leader can warn of equal or replayed batches"
+    )
 
     @property
     def is_page_open(self) -> bool:
@@ -135,6 +138,9 @@ class LearnerSettings(ClientSettings):
         EXIT_TOLD_TO_LEAVE,
         "exit code after an operator drains this learner; use 0 under a supervisor such as "
         "Docker, which restarts on any non-zero code",
+    )
+    fail_if_ended_early: bool = setting(
+        False, "exit with 64 if the command ends by itself before 90 % of the run's global steps"
     )
     log_format: str = choice("text", "text or json")
 

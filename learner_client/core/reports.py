@@ -2,7 +2,24 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.openings import Opening
+
+
+class Signals(NamedTuple):
+    """The newest observations of the training loop. Every report carries them.
+
+    Attributes:
+        learning_rate: the highest rate of the last step, if it is known.
+        opening: that of this process, once it is known.
+        first_opening: that of the learner's first process, if a checkpoint had it.
+    """
+
+    learning_rate: float | None = None
+    opening: Opening | None = None
+    first_opening: Opening | None = None
 
 
 @frequent

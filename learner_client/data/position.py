@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 import torch
 
+from decoupled_diloco.values.openings import Opening
 from learner_client.data.epochs import Epochs, can_seek, has_state
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -24,9 +25,13 @@ class DataPosition:
 
     Args:
         local_step: returns the learner's local step.
+
+    Attributes:
+        first_opening: the first batches of the learner's first process, with or without a loader.
     """
 
     def __init__(self, local_step: Callable[[], int]) -> None:
+        self.first_opening: Opening | None = None
         self._local_step = local_step
         self._epochs: Epochs[Any] | None = None
         self._saved: dict[str, Any] = {}
@@ -49,15 +54,18 @@ class DataPosition:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the position, with the loader's own state if it has one."""
+        opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
         if (epochs := self._epochs) is None:
-            return self._saved
+            return self._saved | opening
         state = {"seed": epochs.seed, "epoch": epochs.epoch, "batches": self._num_batches}
         loader = {"loader": epochs.loader.state_dict()} if has_state(epochs.loader) else {}
-        return state | loader | {"local_step": self._local_step()}
+        return state | loader | opening | {"local_step": self._local_step()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Sets the position that the first call of `batches` continues from."""
         self._saved = dict(state)
+        if "opening" in self._saved:
+            self.first_opening = Opening(*self._saved.pop("opening"))
 
     def forget_loader_state(self) -> None:
         """Keeps only the count of batches, because the rest was saved by another rank."""

@@ -150,6 +150,8 @@ class Island(Batching):
 
         def create() -> bool:
             self._learner = Learner(self._parameters, learner_id=learner_id, **options)
+            self._probe.attach(model, copies.get("optimizers", ()))
+            self._learner._probe = self._probe
             return self._learner._has_checkpoints
 
         self._has_checkpoints = ranks.on_root(create)
@@ -346,7 +348,7 @@ class Island(Batching):
         if kind is None or (kind is SystemExit and termination.is_requested()):
             self.close()
         else:
-            self._leave(f"the training loop raised {kind.__name__}")
+            self._leave(termination.reason_for_leaving(kind, error))
 
     def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""

@@ -11,9 +11,11 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.segments import end_of, read_range
+from decoupled_diloco.values.endings import describe_early_end, is_early
 
 _READ_BYTES: Final = 65536
 _TAIL_LINES: Final = 25
+_POSITIONS: Final = ("joined", "step", "stop")
 _TORCHRUN_SUMMARY: Final = re.compile(
     r"distributed/elastic/.*(Sending process \d+ closing signal|failed \(exitcode: [1-9])"
 )
@@ -32,12 +34,26 @@ class AttemptProgress:
         num_steps: inner steps that it made.
         finished: it left the fleet because the run is complete.
         drained: it left the fleet because an operator asked it to.
+        has_left: it left the fleet for any reason.
+        global_step: that of its last inner step or join.
+        total_global_steps: the length of the run; 0 if it has no end or is unknown.
     """
 
     joined: bool = False
     num_steps: int = 0
     finished: bool = False
     drained: bool = False
+    has_left: bool = False
+    global_step: int = 0
+    total_global_steps: int = 0
+
+    def check_not_early(self) -> None:
+        """Raises ``ENDED_EARLY`` if the learner stopped long before the run's last global step."""
+        if not self.finished and is_early(self.global_step, self.total_global_steps):
+            raise DilocoError(
+                Reason.ENDED_EARLY,
+                describe_early_end("the command", self.global_step, self.total_global_steps),
+            )
 
 
 class Attempt:
@@ -64,11 +80,15 @@ class Attempt:
         first_step = steps[0] if head and steps else 1  # Rotation may have removed the head.
         ends = [x for x in tail if x.get("kind") in {"joined", "stop"}]
         last = ends[-1] if ends else {}
+        run = {k: v for x in (*head, *tail) if x.get("kind") in _POSITIONS for k, v in x.items()}
         return AttemptProgress(
             joined=bool(steps) or any(x.get("kind") == "joined" for x in (*head, *tail)),
             num_steps=max(steps[-1] - first_step, 0) + 1 if steps else 0,
             finished=bool(last.get("finished")),
             drained=bool(last.get("draining")),
+            has_left=last.get("kind") == "stop",
+            global_step=run.get("global_step", 0),
+            total_global_steps=run.get("total_global_steps", 0),
         )
 
     def log_tail(self) -> list[str]:

@@ -30,7 +30,7 @@ class LearnerJournal(Journal):
     def __init__(self, path: Path | None) -> None:
         super().__init__(path)
         self._versions: dict[int, Version] = {}
-        self._calls_at_join = 0
+        self._calls_at_join = self._total_global_steps = 0
         self.write("start", pid=os.getpid())
 
     def on_change(self, change: Change) -> None:
@@ -50,11 +50,14 @@ class LearnerJournal(Journal):
         """Records that the learner has received the published parameters and starts training."""
         assert exchange.grant is not None, "joined"
         self._calls_at_join = num_calls()
+        self._total_global_steps = exchange.grant.settings.total_global_steps
         self.write(
             "joined",
             incarnation=str(exchange.grant.incarnation),
             local_step=exchange.core.local_step,
             shard=exchange.grant.shard,
+            global_step=exchange.core.global_step,
+            total_global_steps=self._total_global_steps,
         )
 
     def on_step(
@@ -85,6 +88,7 @@ class LearnerJournal(Journal):
             local_step=core.local_step,
             global_step=core.global_step,
             loss=loss if loss is not None and math.isfinite(loss) else None,
+            learning_rate=exchange.signals.learning_rate,
             num_tokens=num_tokens,
             step_s=step_s,
             compute_s=step_s - overhead_s,
@@ -107,6 +111,7 @@ class LearnerJournal(Journal):
             local_step=local_step,
             finished=finished,
             draining=draining,
+            total_global_steps=self._total_global_steps,  # Rotation may remove the join.
             network_calls=num_calls() - self._calls_at_join,
             network_calls_in_training=calls_in_training,
         )

@@ -23,7 +23,7 @@ from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
 from learner_client.core.progress import ProgressMeter
-from learner_client.core.reports import StepReport
+from learner_client.core.reports import Signals, StepReport
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
@@ -67,6 +67,7 @@ class Exchange:
         self.layout: Layout | None = None
         self.counts = Counts()
         self.warnings = PendingWarnings()
+        self.signals = Signals()
         self.trace = Tracer()
         self.snapshots = SnapshotExchange()
         self.synced: Future[None] = Future()

@@ -14,6 +14,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from learner_client.data.epochs import Epochs
 from learner_client.data.position import DataPosition
+from learner_client.step.probe import LoopProbe
 
 T = TypeVar("T")
 
@@ -25,10 +26,10 @@ class Batching(ABC):
     _has_checkpoints = False
     _restores_itself = False
     _rank = 0
-    _learning_rate: float | None = None
 
     def __init__(self) -> None:
         self._position = DataPosition(self._steps_taken)
+        self._probe = LoopProbe(self._position)
 
     def _steps_taken(self) -> int:
         return self.local_step
@@ -69,6 +70,7 @@ class Batching(ABC):
                 batch = next(batches)
             except StopIteration:
                 return
+            self._probe.fingerprints.on_batch(batch)
             yield batch
 
     def seed(self, base: int = 0) -> int:
@@ -97,7 +99,7 @@ class Batching(ABC):
             raise UsageError(
                 Reason.CONFIG_INVALID, f"the learning rate is {rate}; give a finite number >= 0"
             )
-        self._learning_rate = rate
+        self._probe.recorded_rate = rate
 
     @property
     def progress(self) -> float:

@@ -12,11 +12,16 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from types import FrameType
+from typing import Final
 
 from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.values.endings import SCRIPT_ENDED
 from learner_client.step.loader_workers import shield_if_worker
 
 _LOG = logging.getLogger(__name__)
+
+_MARK: Final = b"\0"
+_MARK_S: Final = 1.0
 
 _handlers: list[Termination] = []
 _forking = threading.local()
@@ -49,8 +54,9 @@ class Termination:
         """Handles SIGTERM until the block ends, unless the script handles or ignores it."""
         _handlers.append(self)
         # Python allows only the main thread to install a handler.
-        if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, _on_sigterm)
+        if _is_main_thread():
+            if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+                signal.signal(signal.SIGTERM, _on_sigterm)
             _listener.start()
         try:
             yield
@@ -77,6 +83,18 @@ class Termination:
 def is_requested() -> bool:
     """Whether this process is being terminated."""
     return _requested.locked()
+
+
+def stop_signal() -> str:
+    """Returns ``SIGTERM`` or ``SIGINT`` if one came during training, whoever handled it, or ""."""
+    return _listener.stop_signal()
+
+
+def reason_for_leaving(kind: type[BaseException] | None, error: BaseException | None) -> str:
+    """Describes how a ``with`` block ended, given the arguments of ``__exit__``."""
+    if kind is None or (isinstance(error, SystemExit) and not error.code):
+        return SCRIPT_ENDED
+    return f"the training loop raised {kind.__name__}"
 
 
 def request() -> None:
@@ -134,9 +152,12 @@ class _Listener:
 
     def __init__(self) -> None:
         self._writer: int | None = None
+        self._stop_signal = ""
+        self._has_read_mark = threading.Event()
 
     def start(self) -> None:
         self.stop()
+        self._stop_signal = ""
         reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         threading.Thread(
@@ -152,11 +173,25 @@ class _Listener:
             os.close(self._writer)
             self._writer = None
 
-    @staticmethod
-    def _read(reader: int) -> None:
+    def stop_signal(self) -> str:
+        if (writer := self._writer) is None:
+            return ""
+        # The mark follows all earlier signals through the pipe.
+        self._has_read_mark.clear()
+        with contextlib.suppress(OSError):
+            os.write(writer, _MARK)
+            self._has_read_mark.wait(_MARK_S)
+        return self._stop_signal
+
+    def _read(self, reader: int) -> None:
         while numbers := os.read(reader, 64):
+            if signal.SIGINT in numbers:
+                self._stop_signal = "SIGINT"
             if signal.SIGTERM in numbers:
+                self._stop_signal = "SIGTERM"
                 _on_sigterm(signal.SIGTERM, None)
+            if _MARK in numbers:
+                self._has_read_mark.set()
         os.close(reader)
 
 

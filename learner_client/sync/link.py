@@ -8,7 +8,7 @@ import torch
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
-from learner_client.core.reports import StepReport
+from learner_client.core.reports import Signals, StepReport
 from learner_client.model.parameters import Parameters, StagesAhead
 from learner_client.state.exchange import Exchange
 from learner_client.sync.routes import Routes
@@ -82,4 +82,15 @@ class LearnerLink:
             data_lease_id=report.data_lease_id,
             data_position=report.data_position,
             trace=self.exchange.trace.to_send(),
+            signals=_signals_message(self.exchange.signals),
         )
+
+
+def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:
+    own, first = (
+        None if x is None else synchronizer_pb2.BatchOpening(**x._asdict())
+        for x in (signals.opening, signals.first_opening)
+    )
+    return synchronizer_pb2.TrainingSignals(
+        learning_rate=signals.learning_rate, opening=own, first_opening=first
+    )

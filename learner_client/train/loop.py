@@ -118,7 +118,10 @@ class Trainer:
             connections=settings.connections,
             journal=self._journal,
             # The settings include the variables already, and this loop does its own pacing.
-            environ={"DILOCO_STEP_TIMEOUT_S": str(settings.step_timeout_s)},
+            environ={
+                "DILOCO_STEP_TIMEOUT_S": str(settings.step_timeout_s),
+                "DILOCO_CHECK_BATCHES": str(settings.check_batches),
+            },
         )
         metrics = serve_metrics(
             settings.metrics_address, learner.metrics, insecure=settings.is_page_open

@@ -10,12 +10,14 @@ from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.losses import LossJudge, Spike
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.stalls import StallDetector
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.mistakes import MistakeMonitor
 
 _FLEET: Final = "fleet"
 _MAX_NAMED_FAULTS: Final = 3
@@ -47,6 +49,7 @@ class HealthMonitor:
         self.losses = LossJudge(settings.sync_interval, settings.loss_tolerance)
         self._state = deps.core.state
         self._warnings = deps.warnings
+        self._mistakes = MistakeMonitor(self._state, self._warnings)
         self._journal = deps.journal
         self._handle = handle
         self._diverged: set[str] = set()
@@ -56,13 +59,15 @@ class HealthMonitor:
         self._spike_seen_step = 0
         self._published_at: float | None = None
 
-    def on_step(self, event: ev.StepReported) -> None:
+    def on_step(self, event: ev.StepReported, signals: pb.TrainingSignals | None = None) -> None:
         """Takes a step that the core has just handled."""
         learner, name = self._training_learner(event), event.learner_id
         if learner is None or event.num_steps <= 0:
             return
         self.stalls.on_step(name, self._state.now)
         self._warnings.resolve(Reason.STALLED, name)
+        if signals is not None:
+            self._mistakes.on_step(learner, signals)
         if event.loss is not None:
             self.losses.observe(name, event.loss)
         self._apply_verdict(learner)
@@ -82,6 +87,7 @@ class HealthMonitor:
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
         """Takes a change of a learner's membership state."""
         name, state = change.learner_id, LearnerState(change.state)
+        self._mistakes.on_learner_changed(change)
         self.stalls.forget(name)
         self.losses.pause(name)
         if state is LearnerState.DRAINED:
@@ -99,6 +105,7 @@ class HealthMonitor:
     def on_published(self, summary: fx.RoundSummary) -> None:
         """Takes a published round, and looks for a spike."""
         state = self._state
+        self._mistakes.on_published()
         if self._published_at is None and state.first_step > 1:
             self._note_fault("the synchronizer came back from a restart or failover")
         pause_s = 0.0 if self._published_at is None else state.now - self._published_at

@@ -70,7 +70,8 @@ async def _read(
             for message in (request.inner_step, request.heartbeat):
                 engine.snapshots.on_clock(stream.learner_id, stream.incarnation, message.clock)
             if isinstance(event, ev.StepReported):
-                engine.health.on_step(event)
+                step = request.inner_step
+                engine.health.on_step(event, step.signals if step.HasField("signals") else None)
             elif isinstance(event, ev.Heard):
                 beat = request.heartbeat
                 idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf

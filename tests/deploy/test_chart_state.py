@@ -86,6 +86,13 @@ def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learne
     assert learner_jobs(resources) == learner_jobs(render(**EGRESS, snapshots=location))
 
 
+def test_an_early_end_is_a_failure_only_on_request():
+    name = "DILOCO_FAIL_IF_ENDED_EARLY"
+    assert name not in environment(containers(render(**COMMAND), "learner")[0])
+    resources = render(**COMMAND | {"learner": {"failIfEndedEarly": True}})
+    assert environment(containers(resources, "learner")[0])[name] == "true"
+
+
 @pytest.mark.parametrize(("flags", "timeout"), [("--step-timeout-s", "3600"), ("--pace", "")])
 def test_a_shipped_trainer_gets_only_the_variables_that_it_knows(tmp_path, flags, timeout):
     program = tmp_path / "diloco-learner"

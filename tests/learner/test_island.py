@@ -280,6 +280,19 @@ def test_weights_loaded_after_joining_are_undone_and_reported_to_the_leader(job)
     assert (warning.reason, warning.subject) == ("WEIGHTS_REPLACED", "island")
 
 
+def test_equal_batches_are_reported_between_islands_but_not_within_one(job):
+    with synchronizer(num_learners=3, quorum=2) as fleet:
+
+        def train(name, seed):
+            options = {"address": fleet.address, "learner_id": name}
+            found = job.run(cases.train_on_drawn_batches, "ddp", options, seed, 1e-3)
+            assert (len({own for own, _ in found}), found[0][1]) == (4, 1e-3)
+            return "SAME_BATCHES" in [x.reason for x in fleet.wait(fleet.status()).warnings]
+
+        found = [train("a", None), train("b", 1), train("c", 1)]
+    assert found == [False, False, True]
+
+
 def test_the_state_of_a_zero_redundancy_optimizer_reaches_the_ranks_that_own_it(job):
     assert sum(job.run(cases.hand_over_partitions)) == 6
 

@@ -125,7 +125,7 @@ with Learner(torch.nn.GRU(2, 2)) as learner:
     [
         ("forks", -signal.SIGTERM, {"SIGTERM"}),
         ("ends at once", -signal.SIGTERM, {"SIGTERM", "done"}),
-        ("own handler", 0, {"done"}),
+        ("own handler", 0, {"SIGTERM"}),
     ],
 )
 def test_sigterm_leaves_the_fleet_and_still_terminates(monkeypatch, case, exit_code, reason):

@@ -33,6 +33,9 @@ installed chart, which may lack these values, so each one has a fallback here.
 - {name: DILOCO_CHECKPOINT_EVERY_S, value: "{{ (.Values.checkpoints).everySeconds | default 300 | int }}"}
 - {name: DILOCO_STEP_TIMEOUT_S, value: "{{ int .Values.learner.stepTimeoutSeconds }}"}
 - {name: DILOCO_STOP_TIMEOUT_S, value: "{{ include "diloco.stopTimeout" . }}"}
+{{- if and .Values.command .Values.learner.failIfEndedEarly }}
+- {name: DILOCO_FAIL_IF_ENDED_EARLY, value: "true"}
+{{- end }}
 {{- with include "diloco.snapshots" . }}
 - {name: DILOCO_SNAPSHOTS, value: {{ quote . }}}
 {{- end }}

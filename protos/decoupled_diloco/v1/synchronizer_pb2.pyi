@@ -598,6 +598,7 @@ class InnerStep(_message.Message):
     DATA_LEASE_ID_FIELD_NUMBER: _builtins.int
     DATA_POSITION_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
     num_tokens: _builtins.int
     """Tokens trained since the report before."""
     num_steps: _builtins.int
@@ -620,6 +621,10 @@ class InnerStep(_message.Message):
     def trace(self) -> _trace_pb2.Trace:
         """The unacknowledged entries of its trace."""
 
+    @_builtins.property
+    def signals(self) -> Global___TrainingSignals:
+        """Values that the leader compares among the learners; absent before release 0.3.0."""
+
     def __init__(
         self,
         *,
@@ -632,16 +637,83 @@ class InnerStep(_message.Message):
         data_lease_id: _builtins.int = ...,
         data_position: _builtins.int = ...,
         trace: _trace_pb2.Trace | None = ...,
+        signals: Global___TrainingSignals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loss", b"loss", "trace", b"trace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_position", b"data_position", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_position", b"data_position", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__loss) -> _WhichOneofReturnType__loss | None: ...
 
 Global___InnerStep: _TypeAlias = InnerStep  # noqa: Y015
+
+@_typing.final
+class TrainingSignals(_message.Message):
+    """Observations of a training loop, from which the leader finds mistakes in the scripts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    OPENING_FIELD_NUMBER: _builtins.int
+    FIRST_OPENING_FIELD_NUMBER: _builtins.int
+    learning_rate: _builtins.float
+    """The highest learning rate of the step; absent if it is unknown."""
+    @_builtins.property
+    def opening(self) -> Global___BatchOpening:
+        """The first batches of this process; absent until they are known."""
+
+    @_builtins.property
+    def first_opening(self) -> Global___BatchOpening:
+        """Those of the learner's first process, if its checkpoint has them."""
+
+    def __init__(
+        self,
+        *,
+        learning_rate: _builtins.float | None = ...,
+        opening: Global___BatchOpening | None = ...,
+        first_opening: Global___BatchOpening | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__learning_rate: _TypeAlias = _typing.Literal["learning_rate"]  # noqa: Y015
+    _WhichOneofArgType__learning_rate: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__learning_rate) -> _WhichOneofReturnType__learning_rate | None: ...
+
+Global___TrainingSignals: _TypeAlias = TrainingSignals  # noqa: Y015
+
+@_typing.final
+class BatchOpening(_message.Message):
+    """Identifies the first batches that one process of a learner trained on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    LOCAL_STEP_FIELD_NUMBER: _builtins.int
+    RECURS_FIELD_NUMBER: _builtins.int
+    digest: _builtins.int
+    """Equal only if the batches and their order were equal."""
+    local_step: _builtins.int
+    """The local step at which the process began."""
+    recurs: _builtins.bool
+    """True if one of these batches came again, as in a later epoch."""
+    def __init__(
+        self,
+        *,
+        digest: _builtins.int = ...,
+        local_step: _builtins.int = ...,
+        recurs: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "local_step", b"local_step", "recurs", b"recurs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchOpening: _TypeAlias = BatchOpening  # noqa: Y015
 
 @_typing.final
 class Heartbeat(_message.Message):

@@ -8,12 +8,12 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.segments import move_to_segment, segments_of
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, RestartPolicy, State
@@ -43,7 +43,14 @@ def command(fleet, name, script):
     return dataclasses.replace(fleet.spec(name, script), journal=fleet.files.metrics_of(name))
 
 
-def supervise(fleet, *scripts, is_complete=lambda: False, stop_when=lambda: False, **bounds):
+def supervise(
+    fleet,
+    *scripts,
+    is_complete=lambda: False,
+    stop_when=lambda: False,
+    gives_up=lambda _: False,
+    **bounds,
+):
     with closing(FleetJournal(fleet.files.metrics_of("fleet"), fleet.said.append)) as journal:
         supervisor = Supervisor(
             files=fleet.files,
@@ -56,6 +63,7 @@ def supervise(fleet, *scripts, is_complete=lambda: False, stop_when=lambda: Fals
             bounds=Bounds(interval_s=0.01, **bounds),
             journal=journal,
             is_complete=is_complete,
+            gives_up=gives_up,
         )
         return fleet.run(supervisor, once(stop_when))
 
@@ -82,6 +90,25 @@ def test_the_others_train_on_when_one_ends_by_itself(fleet):
     waits = "until grep -q left metrics/fleet.jsonl; do sleep 0.02; done; "
     assert supervise(fleet, LEAVES, waits + FINISHES).name == "complete"
     assert states(fleet) == ["left", "done"]
+
+
+def test_giving_up_stops_the_commands_that_wait_but_not_one_that_saves(fleet):
+    saves = LEAVES + "touch saving; until grep -q stopped metrics/fleet.jsonl; do sleep 0.02; done"
+    leaves = "until [ -e saving ]; do sleep 0.02; done; " + LEAVES
+    outcome = supervise(fleet, leaves, saves, TRAINS + FOREVER, gives_up=lambda n: n < 3)
+    assert (outcome.name, states(fleet)) == ("ended early", ["left", "left", "stopped"])
+
+
+@pytest.mark.parametrize(
+    ("step", "total", "is_early"), [(89, 100, True), (90, 100, False), (5, 0, False)]
+)
+def test_the_journal_shows_whether_a_command_ended_early(tmp_path, step, total, is_early):
+    attempt = Attempt(None, journal := tmp_path / "a.jsonl")
+    joined = {"kind": "joined", "global_step": 0, "total_global_steps": total}
+    steps = [{"kind": "step", "global_step": step}] * 5000
+    journal.write_text("".join(f"{json.dumps(x)}\n" for x in (joined, *steps)))
+    with pytest.raises(DilocoError, match=r"^ENDED_EARLY") if is_early else nullcontext():
+        attempt.progress().check_not_early()
 
 
 @pytest.mark.parametrize(

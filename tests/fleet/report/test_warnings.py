@@ -100,6 +100,16 @@ def test_console_shows_a_warning_once_and_then_its_end():
     assert feed.news(status) == ["resolved: a: STALLED (global step 0)"]
 
 
+def test_console_shows_the_remedy_of_a_warning_that_ended_between_two_statuses():
+    status, feed = admin_pb2.GetStatusResponse(), WarningFeed()
+    status.warnings.add(reason="RATES_DIFFER", subject="a", message="how", count=1, resolved=True)
+    assert feed.news(status) == [
+        "warning: a: RATES_DIFFER (global step 0): how",
+        "resolved: a: RATES_DIFFER (global step 0)",
+    ]
+    assert feed.news(status) == []
+
+
 def test_report_gives_the_number_of_fragments_that_was_used():
     layout = {"kind": "layout", "time": 0, "num_parameters": 99, "num_fragments": 14}
     report = report_of({"run": {"num_fragments": 24}}, fleet=[layout])

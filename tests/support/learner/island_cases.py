@@ -120,6 +120,19 @@ def step() -> None:
     now.island.step(num_tokens=dist.get_rank() + 1, loss=dist.get_rank())
 
 
+def train_on_drawn_batches(kind: str, options: dict, seed: int | None, rate: float) -> list:
+    """All ranks draw alike from ``seed``, or else each from the island's own seed."""
+    model = spread(kind)
+    optimizer = torch.optim.SGD(model.parameters(), lr=rate)
+    with Island(model, optimizer, tokens_per_step=8, **options) as island:
+        own = island.seed()
+        generator = torch.Generator().manual_seed(own if seed is None else seed)
+        for _ in range(14):
+            model(torch.randint(7, (8,), generator=generator)).square().sum().backward()
+            optimizer.step()
+    return [own, island._learner and island._learner._exchange.signals.learning_rate]
+
+
 def parameters() -> list:
     return [whole(x) for x in now.model.parameters()]
 

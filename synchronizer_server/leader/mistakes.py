@@ -1,0 +1,148 @@
+"""Warns of mistakes in the learners' scripts that show only in the fleet as a whole."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.endings import (
+    LOOP_ADVICE,
+    SCRIPT_ENDED,
+    describe_early_end,
+    is_early,
+)
+from decoupled_diloco.values.openings import Opening
+from synchronizer_server.core import effects as fx
+from synchronizer_server.core.batches import BatchJudge
+from synchronizer_server.core.rates import RateJudge
+from synchronizer_server.core.roster import Learner, LearnerState
+from synchronizer_server.core.state import CoreState
+from synchronizer_server.stats.run_warnings import RunWarnings
+
+_FLEET: Final = "fleet"
+
+
+class MistakeMonitor:
+    """Turns equal batches, differing learning rates and a premature end into warnings.
+
+    Args:
+        state: the core's state, which is only read.
+        warnings: the run's warnings.
+    """
+
+    def __init__(self, state: CoreState, warnings: RunWarnings) -> None:
+        self._state = state
+        self._warnings = warnings
+        self._batches = BatchJudge(state.settings.sync_interval)
+        self._rates = RateJudge()
+        self._openings: dict[str, Opening | None] = {}
+        """The newest opening of each connected learner that sends signals."""
+        self._rates_differed_at: int | None = None
+        self._has_ended = self._has_checked_length = False
+
+    def on_step(self, learner: Learner, signals: pb.TrainingSignals) -> None:
+        """Takes the signals of a step that the core has just handled."""
+        name = learner.learner_id
+        if signals.HasField("learning_rate") and 0 <= signals.learning_rate < math.inf:
+            global_step = max(learner.known_global_steps, default=0)
+            self._judge_rate(name, global_step, signals.learning_rate)
+        opening = _opening_from(signals.opening)
+        if opening is not None and opening != self._openings.get(name):
+            self._judge_batches(learner, opening, _opening_from(signals.first_opening))
+        self._openings[name] = opening
+
+    def on_learner_changed(self, change: fx.LearnerChanged) -> None:
+        """Takes a change of a learner's membership state."""
+        name, state = change.learner_id, self._state
+        # A learner before release 0.3.0 sends no signals, and gives this reason after SIGTERM too.
+        has_ended = change.reason == SCRIPT_ENDED and name in self._openings
+        self._rates.forget(name)
+        if change.state != LearnerState.DISCONNECTED:  # The stream may close before the leave.
+            self._openings.pop(name, None)
+        if (
+            has_ended
+            and change.state == LearnerState.LEFT
+            and not (self._has_ended or self._has_quorum() or state.draining or state.finished)
+        ):
+            self._warn_of_end(name)
+
+    def on_published(self) -> None:
+        """Takes a published round."""
+        state = self._state
+        if not self._has_checked_length:
+            self._has_checked_length = True
+            if state.last_step is not None and state.last_step < state.num_fragments:
+                remedy = f"set total_global_steps to many times {state.num_fragments}"
+                self._warn_of_unmerged(state.last_step, remedy)
+        if self._has_ended and self._has_quorum():
+            self._has_ended = False
+            self._warnings.resolve(Reason.ENDED_EARLY, _FLEET)
+        if state.committed == state.num_fragments:
+            self._warnings.resolve(Reason.FRAGMENTS_UNMERGED, _FLEET)
+
+    def _judge_rate(self, name: str, global_step: int, rate: float) -> None:
+        if (found := self._rates.observe(name, global_step, rate)) is None:
+            return
+        before = self._rates_differed_at
+        if found.differs:
+            self._rates_differed_at = max(found.global_step, before or 0)
+            if before is None:
+                self._warnings.warn(
+                    Reason.RATES_DIFFER,
+                    _FLEET,
+                    f"at global step {found.global_step}, the learning rate of "
+                    f"{found.low.learner_id} was {found.low.value:.3g} and that of "
+                    f"{found.high.learner_id} {found.high.value:.3g}. A schedule over the loop's "
+                    "own steps begins again at each start; pass the scheduler to the learner, or "
+                    "compute the rate from learner.progress",
+                )
+        elif before is not None and found.global_step > before + self._state.num_fragments:
+            self._rates_differed_at = None
+            self._warnings.resolve(Reason.RATES_DIFFER, _FLEET)
+
+    def _judge_batches(self, learner: Learner, opening: Opening, first: Opening | None) -> None:
+        name = learner.learner_id
+        if (twin := self._batches.twin_of(name, learner.shard, opening)) is not None:
+            self._warnings.warn(
+                Reason.SAME_BATCHES,
+                _FLEET,
+                f"{twin} and {name} train on the same batches, so they learn no more than one "
+                "would. Split the data by learner.rank_shard, or seed the generator that draws it "
+                "with learner.seed() after entering the learner",
+            )
+        if num_steps := self._batches.replayed_steps(name, opening, first):
+            self._warnings.warn(
+                Reason.DATA_REPLAYED,
+                name,
+                f"after its restart, it repeats the batches of its first {num_steps} steps. "
+                "Iterate over learner.batches(loader), resume the data at learner.local_step, or "
+                "seed the generator that draws it with learner.seed() after entering the learner",
+            )
+
+    def _warn_of_end(self, name: str) -> None:
+        state = self._state
+        step, total = state.committed, state.settings.total_global_steps
+        self._has_ended = True
+        if is_early(step, total):
+            who = f"too few learners remain for a round, because the script of {name}"
+            self._warnings.warn(Reason.ENDED_EARLY, _FLEET, describe_early_end(who, step, total))
+        if step < state.num_fragments and not 0 < total < state.num_fragments:
+            self._warn_of_unmerged(step, LOOP_ADVICE if total else "let the scripts train longer")
+
+    def _warn_of_unmerged(self, last_step: int, remedy: str) -> None:
+        count = self._state.num_fragments
+        self._warnings.warn(
+            Reason.FRAGMENTS_UNMERGED,
+            _FLEET,
+            f"the run ends at global step {last_step}, and each global step merges one fragment, "
+            f"so {count - last_step} of the {count} fragments keep their initial weights; {remedy}",
+        )
+
+    def _has_quorum(self) -> bool:
+        return len(self._state.roster.taking_part()) >= self._state.quorum
+
+
+def _opening_from(message: pb.BatchOpening) -> Opening | None:
+    return Opening(message.digest, message.local_step, message.recurs) if message.digest else None

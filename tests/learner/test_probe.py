@@ -1,0 +1,138 @@
+"""The probe sees a loop's batches and learning rate, and disturbs neither model nor compiler."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import pickle
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from learner_client.core.openings import OPENING_STEPS
+from learner_client.data.position import DataPosition
+from learner_client.step import fingerprints
+from learner_client.step.probe import LoopProbe
+
+
+@dataclasses.dataclass
+class Batch:
+    features: dict
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(4, 2)
+
+    def forward(self, x=None, *, batch=None):
+        return self.layer(batch.features["x"][0] if x is None else x)
+
+
+def draws(seed, count=OPENING_STEPS + 1, rows=3):
+    return torch.randn(count, rows, 4, generator=torch.Generator().manual_seed(seed))
+
+
+def probe_of(model, optimizer=None):
+    probe = LoopProbe(DataPosition(lambda: 0))
+    probe.attach(model, [optimizer] if optimizer else [])
+    probe.watch_batches(0)
+    return probe
+
+
+def opening_of(batches, call=lambda model, x: model(x)):
+    probe = probe_of(model := Net())
+    for batch in batches:
+        call(model, batch)
+        opening = probe.after_step().opening
+    return opening
+
+
+def evaluates_too(model, x):
+    with torch.no_grad():
+        model(torch.randn(3, 4))
+    model(x)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda model, x: model(batch=Batch({"name": "text", "x": [x]})),
+        lambda model, x: model.forward(x),
+        lambda model, x: model(x.t().contiguous().t()),
+        evaluates_too,
+    ],
+    ids=["nested keyword", "only its child", "another memory format", "evaluation"],
+)
+@pytest.mark.parametrize("rows", [3, 5000])
+def test_the_opening_follows_the_batches_however_they_reach_the_model(call, rows):
+    expected = opening_of(draws(0, rows=rows))
+    assert opening_of(draws(0, rows=rows), call) == expected
+    assert opening_of(draws(1, rows=rows), call).digest != expected.digest
+
+
+def test_a_second_epoch_is_noticed_and_a_constant_input_has_no_opening():
+    first = opening_of(draws(0, 50))
+    assert not first.recurs
+    assert opening_of([*draws(0, 50), *draws(0, 50)]) == first._replace(recurs=True)
+    assert opening_of([*draws(0, 5)] * 4).recurs
+    assert opening_of([torch.ones(3, 4)] * 40) is None
+
+
+def test_inputs_that_cannot_be_read_are_passed_over():
+    assert opening_of(draws(0), lambda model, x: torch.vmap(model)(x)) is None
+
+
+def test_a_copy_from_a_gpu_is_read_only_once_it_has_arrived(monkeypatch):
+    expected, event = opening_of(draws(0)), SimpleNamespace(query=lambda: False)
+    monkeypatch.setattr(fingerprints, "_sample_of", lambda x: fingerprints._Sample(x, event))
+    probe = probe_of(model := Net())
+    for batch in draws(0):
+        model(batch)
+        assert probe.after_step().opening is None
+    event.query = lambda: True
+    assert probe.after_step().opening == expected
+
+
+def test_copies_of_the_model_are_not_observed_and_load_without_this_library():
+    probe = probe_of(model := Net())
+    assert b"learner_client" not in pickle.dumps(model)
+    teacher = torch.compile(copy.deepcopy(model), backend="eager", fullgraph=True)
+    for batch in draws(0):
+        teacher(batch)
+        opening = probe.after_step().opening
+    assert opening is None
+    probe.fingerprints.close()
+    assert not any(x._forward_pre_hooks for x in model.modules())
+
+
+@pytest.mark.parametrize("given", ["compiled", "original", "compiled in place"])
+def test_a_compiled_model_keeps_its_one_graph_and_has_an_opening(given):
+    torch.compiler.reset()
+    graphs, model = [], Net()
+    options = {"backend": lambda graph, _: graphs.append(graph) or graph, "fullgraph": True}
+    if given == "compiled in place":
+        model.compile(**options)
+    called = model if given == "compiled in place" else torch.compile(model, **options)
+    probe = probe_of(called if given == "compiled" else model)
+    for batch in [x.clone() for x in draws(0, 20)] * 2:
+        if given != "compiled":
+            probe.fingerprints.on_batch(batch)
+        called(batch)
+        opening = probe.after_step().opening
+    assert (len(graphs), opening) == (1, opening_of(draws(0, 20))._replace(recurs=True))
+
+
+def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_recorded():
+    model = nn.Sequential(Net(), Net(), Net())
+    optimizer = torch.optim.SGD([{"params": x.parameters()} for x in model])
+    rates = (0.125, torch.tensor(0.5), torch.ones((), device="meta"))
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"] = rate
+    probe = probe_of(model, optimizer)
+    assert probe.after_step().learning_rate == 0.5
+    probe.recorded_rate = 0.0
+    assert probe.after_step().learning_rate == 0
+    assert probe_of(model).after_step().learning_rate is None
