@@ -23,7 +23,7 @@ from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
-from synchronizer_server.node.tasks import cancel, first_of
+from synchronizer_server.tasks import cancel, first_of
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.admin import AdminService

@@ -17,17 +17,15 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core.election import Role
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
-from synchronizer_server.node.tasks import first_of
 from synchronizer_server.replication.follower import Follower
+from synchronizer_server.replication.fragments import LocalStandbyFragments, StandbyFragments
+from synchronizer_server.replication.sharded_fragments import ShardedStandbyFragments
 from synchronizer_server.settings import ServerSettings
-from synchronizer_server.shards.group import RETRY_S, Shards
-from synchronizer_server.shards.standby import StandbyShards
 from synchronizer_server.shards.status import shard_statuses
 
 logger = logging.getLogger(__name__)
 
 _RETRIES_PER_TIMEOUT: Final = 8
-_CONNECTING: Final = "connecting to the shards"
 
 
 class StandbyCopy:
@@ -51,7 +49,6 @@ class StandbyCopy:
         self._following: asyncio.Future[None] | None = None
         self._is_acquiring = False
         self._last_seen_at: float | None = None
-        self._set_shards_problem(_CONNECTING)
         election.leadership.before_acquire = self._before_acquire
 
     async def run(self) -> None:
@@ -63,14 +60,10 @@ class StandbyCopy:
         """
         self._follower = self._new_follower()
         self._is_acquiring = False
-        self._set_shards_problem(_CONNECTING)
         self._resources.collect_garbage()
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
-        if self._resources.shards is None:
-            await self._follow()
-        else:
-            await self._follow_with(self._resources.shards)
+        await self._follower.serve(self._follow)
 
     async def _follow(self) -> None:
         try:
@@ -79,30 +72,6 @@ class StandbyCopy:
         finally:
             await self._stop()
             self._election.leadership.core.replica.leader_seen_at = None
-
-    async def _follow_with(self, shards: Shards) -> None:
-        """Follows only while all shards are connected, so that the leader never counts on less."""
-        follower = self._follower
-        while True:
-            try:
-                async with shards.connect() as group:
-                    follower.shards = StandbyShards(group, self._run, self._set_shards_problem)
-                    group.on_lost = lambda error: self._set_shards_problem(error.message)
-                    await follower.shards.verify(follower.description, follower.record)
-                    self._changes.log("shards", "connected")
-                    await first_of(self._follow(), asyncio.shield(group.lost))
-                    error = group.lost.result()
-            except DilocoError as caught:
-                if caught.reason is Reason.STORE_REMOVED and "shard" not in caught.details:
-                    raise
-                error = caught
-            self._set_shards_problem(error.message)
-            self._changes.log("shards", str(error.reason), error.message)
-            await asyncio.sleep(RETRY_S)
-
-    def _set_shards_problem(self, problem: str) -> None:
-        if self._resources.shards is not None:
-            self._election.leadership.core.replica.shards_problem = problem
 
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
@@ -156,7 +125,16 @@ class StandbyCopy:
             security=self._resources.security,
             on_change=self._changed,
             opener=self._resources.opener,
+            fragments=self._new_fragments(),
         )
+
+    def _new_fragments(self) -> StandbyFragments:
+        if (shards := self._resources.shards) is None:
+            return LocalStandbyFragments()
+        return ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
+
+    def _set_shards_problem(self, problem: str) -> None:
+        self._election.leadership.core.replica.shards_problem = problem
 
     def _changed(self) -> None:
         follower, identity = self._follower, self._election.identity

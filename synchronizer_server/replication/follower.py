@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, cast
 
 import grpc
@@ -15,7 +15,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import (
     UNNEGOTIATED,
     ProtocolRange,
@@ -47,6 +47,7 @@ from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json
 from synchronizer_server.election.authentication import Handshake, new_nonce
+from synchronizer_server.replication.fragments import LocalStandbyFragments, StandbyFragments
 from synchronizer_server.replication.messages import (
     check_num_shards,
     check_settings,
@@ -57,7 +58,6 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.runner import Runner
-from synchronizer_server.shards.standby import StandbyShards
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.run_layout import layout_from
 
@@ -82,7 +82,7 @@ class Follower:
         security: how connections are protected.
         on_change: called after any of the attributes has changed.
         opener: opens the gRPC channel to the leader.
-        shards: hold the fragments; None if the store does.
+        fragments: holds the fragments; by default the store does.
 
     Attributes:
         streaming: True while a leader's stream is open and the run has been identified.
@@ -105,9 +105,9 @@ class Follower:
         security: Security = PLAINTEXT,
         on_change: Callable[[], None] = lambda: None,
         opener: ChannelOpener = open_channel,
-        shards: StandbyShards | None = None,
+        fragments: StandbyFragments | None = None,
     ) -> None:
-        self.shards = shards
+        self._fragments: StandbyFragments = fragments or LocalStandbyFragments()
         self._opener = opener
         self._store = store
         self._runner = runner
@@ -165,10 +165,11 @@ class Follower:
         states, self._states = self._load(), None
         if self.record is None:
             return None
-        if self.shards is not None:
-            cut = self._store.cut()
-            return self.record, {p: cut.state(p) for p in range(len(self.record.versions))}
-        return self.record, states.take_all(self.record.versions)
+        return self.record, self._fragments.hand_over(self.record, states)
+
+    async def serve(self, follow: Callable[[], Awaitable[None]]) -> None:
+        """Runs a loop around `follow` while it can store records; see `StandbyFragments.serve`."""
+        await self._fragments.serve(self, follow)
 
     async def follow(self, address: str, highest: Claim | None = None) -> None:
         """Follows the leader at an address until an error ends the stream.
@@ -237,7 +238,7 @@ class Follower:
     async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
             if (transfer := await self._take(await self._read_next(call))) is not None:
-                if isinstance(transfer, Transfer) and self.shards is None:
+                if isinstance(transfer, Transfer):
                     self._progress.completed()
                 await due.put(transfer)
                 del transfer  # it may hold the whole model
@@ -329,7 +330,7 @@ class Follower:
             newest_protocol_version=spoken.newest_on_wire,
             keeps_buffers=True,
             applies_log=True,
-            num_shards=len(self.shards or ()),
+            num_shards=self._fragments.num_shards,
         )
 
     async def _begin(
@@ -357,9 +358,7 @@ class Follower:
             _check_same_leader(claim, highest)
         protocol = answered(run.protocol_version, us="the standby", them="the leader")
         check_settings(run.settings_json, self._settings, leader)
-        check_num_shards(len(run.shard_addresses), len(self.shards or ()))
-        if self.shards is not None:
-            self.shards.sources = tuple(run.shard_addresses)
+        check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
         self.claim, self.streaming, self.in_sync = claim, True, False
         logger.info("following %s, term %d, protocol %d", claim.leader_id, claim.term, protocol)
         await self._describe(run)
@@ -373,8 +372,7 @@ class Follower:
         if description is not None:
             self._layout = await self._runner.submit(lambda: self._open_run(description))
             assert self._states is not None, "the store is loaded"
-            if self.shards is not None:
-                self.shards.describe(description)
+            self._fragments.describe(description, tuple(run.shard_addresses))
             self._stager = RecordStager(self._layout, self.claim, self._states)
         self._on_change()
 
@@ -435,27 +433,16 @@ class Follower:
         return buffers
 
     async def _persist(self, call: Call, transfer: Transfer) -> None:
-        if self.shards is not None:
-            transfer = await self._copy_to_shards(self.shards, transfer.record)
+        transfer = await self._fragments.fetch(transfer, self._progress.fetched)
         reach(FaultPoint.MID_REPLICATE)
         await self._runner.submit(lambda: self._install(transfer))
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
         record = transfer.record
-        if self.shards is not None:
-            await self.shards.commit(record)
+        await self._fragments.commit(record)
         self._progress.acknowledged()
         ack = pb.ReplicateAck(term=record.term, global_step=record.global_step)
         await self._write(call, pb.ReplicateRequest(ack=ack))
         self._on_change()
-
-    async def _copy_to_shards(self, shards: StandbyShards, record: RoundRecord) -> Transfer:
-        shards.group.on_copied = self._progress.received
-        await shards.copy(record)
-        self._progress.completed()
-        versions = enumerate(record.versions)
-        return Transfer(
-            record=record, fragments={p: ShardedState.of(x, len(shards)) for p, x in versions}
-        )
 
     def _install(self, transfer: Transfer) -> None:
         """Updates store and attributes in one job, so that a cancelled stream cannot part them."""

@@ -31,6 +31,12 @@ class ProgressReporter:
         """Notes that a record has arrived whole."""
         self._record_bytes.append(self._num_bytes - sum(self._record_bytes))
 
+    def fetched(self, num_bytes: int) -> None:
+        """Counts bytes that shards have copied for the oldest record, or else for the next."""
+        self.received(num_bytes)
+        if self._record_bytes:
+            self._record_bytes[0] += num_bytes
+
     def acknowledged(self) -> None:
         """Stops counting the oldest record. Later ones may have arrived while it was persisted."""
         self._num_bytes -= self._record_bytes.popleft()

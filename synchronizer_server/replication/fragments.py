@@ -1,0 +1,79 @@
+"""The standby's interface to the tensors of its run, wherever they are held."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Protocol
+
+from decoupled_diloco.outer import FragmentState
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.replication.staging import Transfer
+from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.store.base import RunDescription
+
+
+class Stored(Protocol):
+    """The current content of a standby's store; None for what it lacks."""
+
+    description: RunDescription | None
+    record: RoundRecord | None
+
+
+class StandbyFragments(Protocol):
+    """Holds a standby's fragments: `LocalStandbyFragments` or `ShardedStandbyFragments`.
+
+    A record from the leader goes through `fetch`, is stored, and is acknowledged after `commit`.
+    """
+
+    @property
+    def num_shards(self) -> int:
+        """The number of shards, which must be the leader's; 0 for none."""
+
+    async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
+        """Runs ``follow`` whenever the fragments are in reach, until cancelled.
+
+        The other methods, except `hand_over`, may be called only from ``follow``.
+
+        Raises:
+            DilocoError: an error of ``follow`` that waiting does not cure.
+        """
+
+    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
+        """Sets the run, and the addresses of the leader's shards."""
+
+    async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
+        """Adds the fragments that do not come with a record, and reports their bytes.
+
+        Raises:
+            DilocoError: STALE_BASE if the leader has moved on; a shard has failed.
+        """
+
+    async def commit(self, record: RoundRecord) -> None:
+        """Notes that the store has a record, so that earlier versions may go."""
+
+    def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
+        """Returns the states of the newest record, with which a term begins."""
+
+
+class LocalStandbyFragments:
+    """The `StandbyFragments` of a synchronizer without shards. Its store holds them."""
+
+    num_shards: Final = 0
+
+    async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
+        """Runs ``follow`` once, because the store is always in reach."""
+        await follow()
+
+    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
+        """Does nothing, because the store has the description."""
+
+    async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
+        """Adds nothing, because the replication stream carries the fragments."""
+        return transfer
+
+    async def commit(self, record: RoundRecord) -> None:
+        """Does nothing, because the store removes earlier versions itself."""
+
+    def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
+        """See `StandbyFragments`."""
+        return warm.take_all(record.versions)

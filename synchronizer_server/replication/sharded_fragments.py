@@ -1,0 +1,125 @@
+"""Keeps a standby's shards at the versions of its newest record."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.logs import ChangeLogger
+from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.replication.fragments import Stored
+from synchronizer_server.replication.staging import Transfer
+from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
+from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.tasks import first_of
+
+logger = logging.getLogger(__name__)
+
+_CONNECTING: Final = "connecting to the shards"
+
+
+class ShardedStandbyFragments:
+    """The `StandbyFragments` of a synchronizer with shards.
+
+    The shards store a version before the standby stores its record. They drop earlier versions only
+    afterwards, so they can always serve the standby's newest record.
+
+    Args:
+        shards: the standby's own shards.
+        settings: settings of the run.
+        on_problem: called with why the shards cannot serve that record, or with nothing. The first
+            call comes at once, because they are not connected yet.
+    """
+
+    _group: Group
+
+    def __init__(
+        self, shards: Shards, settings: RunSettings, on_problem: Callable[[str], None]
+    ) -> None:
+        self._shards, self._settings, self._on_problem = shards, settings, on_problem
+        self._sources: Sequence[str] = ()
+        self._changes = ChangeLogger(logger)
+        on_problem(_CONNECTING)
+
+    @property
+    def num_shards(self) -> int:
+        """See `StandbyFragments`."""
+        return len(self._shards)
+
+    async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
+        """Follows only while all shards are connected, so that the leader never counts on less."""
+        while True:
+            try:
+                async with self._shards.connect() as group:
+                    self._group = group
+                    group.on_lost = lambda error: self._on_problem(error.message)
+                    await self._verify(stored)
+                    self._changes.log("shards", "connected")
+                    await first_of(follow(), asyncio.shield(group.lost))
+                    error = group.lost.result()
+            except DilocoError as caught:
+                if caught.reason is Reason.STORE_REMOVED and "shard" not in caught.details:
+                    raise
+                error = caught
+            self._on_problem(error.message)
+            self._changes.log("shards", str(error.reason), error.message)
+            await asyncio.sleep(RETRY_S)
+
+    async def _verify(self, stored: Stored) -> None:
+        """Loads the standby's own record. A shard that has lost it can still be refilled."""
+        try:
+            if stored.description is not None and stored.record is not None:
+                self.describe(stored.description, ())
+                await self.commit(stored.record)
+            else:
+                self._group.check_unused()
+                self._on_problem("")
+        except DilocoError as error:
+            if error.reason not in LOST:
+                raise
+            logger.error("this synchronizer cannot lead: %s", error)
+            self._on_problem(str(error))
+
+    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
+        """See `StandbyFragments`."""
+        layout = layout_from(description, self._settings)
+        self._group.describe(description, layout, self._settings, term=0)
+        self._sources = sources
+
+    async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
+        """Has the shards copy a record's versions from the leader's shards.
+
+        While one of those is unreachable, it keeps trying instead of ending the replication stream.
+        The standby then stays in sync, and can take over when the leader notices the loss too.
+        """
+        record, self._group.on_copied = transfer.record, on_progress
+        while True:
+            try:
+                await self._group.load(record.versions, self._sources)
+            except DilocoError as error:
+                if error.reason is not Reason.UNAVAILABLE or self._group.lost.done():
+                    raise
+                self._changes.log("the leader's shards", str(error.reason), error.message)
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._changes.forget("the leader's shards")
+                return Transfer(record=record, fragments=self._states_of(record))
+
+    async def commit(self, record: RoundRecord) -> None:
+        """See `StandbyFragments`."""
+        await self._group.commit(record.versions)
+        self._on_problem("")
+
+    def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
+        """See `StandbyFragments`."""
+        return self._states_of(record)
+
+    def _states_of(self, record: RoundRecord) -> dict[int, FragmentState]:
+        return {p: ShardedState.of(x, self.num_shards) for p, x in enumerate(record.versions)}
