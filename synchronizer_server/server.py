@@ -236,7 +236,7 @@ class Server:
         settings = self._settings
         assert self._redis is not None, "peers require Redis"
         peers = settings.peer_addresses
-        identity = StoreIdentity(settings.store)
+        identity = StoreIdentity(settings.store, defers_sync=self._durability != "disk")
         candidate = Candidate(
             run_id=self._run.run_id,
             leader_id=secrets.token_hex(8),
@@ -279,6 +279,8 @@ class Server:
             shards=resources.shards,
             settings=self._run,
             runner=resources.store_runner,
+            identity=None if election is None else election.identity,
+            peer_positions=None if election is None else election.leadership.peer_positions,
         )
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):

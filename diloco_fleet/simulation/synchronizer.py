@@ -39,7 +39,7 @@ from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, 
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Shards
 from synchronizer_server.store.base import NO_ENTRIES, Entries, RunDescription
-from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.store.identity import Flags, StoreIdentity
 from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 
@@ -378,9 +378,9 @@ class _Identity(StoreIdentity):
     """The identity of a store, without its file."""
 
     def __init__(self, process: SimulatedSynchronizer, store_id: str) -> None:
-        self.store_id, self._in_sync, self._forced_term = store_id, True, 0
+        self.store_id, self._flags, self._defers_sync = store_id, Flags(), False
         self._process = process
 
-    def _write(self, *, in_sync: bool, forced_term: int) -> None:
-        name = "write_identity" if forced_term == self._forced_term else "write_promotion"
+    def _write(self, flags: Flags) -> None:
+        name = "write_identity" if flags.forced_term == self.forced_term else "write_promotion"
         self._process.access_disk(name, lambda: None)

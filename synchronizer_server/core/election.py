@@ -123,6 +123,8 @@ class ReplicaState:
         begun_term: highest term that our store has begun, even without a record; 0 for none.
         in_sync: whether our store had all published rounds at our last contact with the leader.
             True for a leader's store and for one that never followed.
+        may_have_lost_rounds: whether a power cut may have taken rounds from our store, which the
+            in-sync set does not know.
         leader_seen_at: time of the last message on the replication stream, seconds; None if no
             stream is open.
         may_lead: False while the store cannot serve or an operator forbids leading.
@@ -132,6 +134,7 @@ class ReplicaState:
     position: tuple[int, int] = (0, 0)
     begun_term: int = 0
     in_sync: bool = True
+    may_have_lost_rounds: bool = False
     leader_seen_at: float | None = None
     may_lead: bool = True
     shards_problem: str = ""
@@ -490,6 +493,10 @@ class LeaseCore:
         """
         return reading.in_sync is not None and self._used_term() >= reading.term + TERM_GAP
 
+    def needs_peers(self, reading: LeaseReading) -> bool:
+        """Whether another in-sync store may hold rounds that a power cut has taken from ours."""
+        return self.replica.may_have_lost_rounds and reading.in_sync != frozenset({self.store_id})
+
     # -- following -------------------------------------------------------------------------------
 
     def _follow(self, reading: LeaseReading, now: float) -> list[Effect]:
@@ -547,7 +554,25 @@ class LeaseCore:
             self.why_waiting = f"letting another in-sync store lead first: {self._defer_reason}"
             self._next_at = min(self._next_at, self._defer_until)
             return []
-        return self._acquire(now)
+        return (
+            self._acquire_after_power_cut(now) if self.needs_peers(reading) else self._acquire(now)
+        )
+
+    def _acquire_after_power_cut(self, now: float) -> list[Effect]:
+        """Acquires the lease only once every peer has shown that it has no more rounds."""
+        # A peer reports no position until it has loaded its store.
+        positions = [peer.position for peer in self._peers or () if peer.position != (0, 0)]
+        self._peers = None
+        if any(position > self.replica.position for position in positions):
+            self.why_waiting = "another synchronizer has more rounds"
+        elif len(positions) < self._num_peers:
+            self.why_waiting = (
+                "this store may have lost rounds in a power cut; waiting for every peer to report "
+                "its rounds, or for a forced promotion"
+            )
+        else:
+            return self._acquire(now)
+        return self._ask_peers()
 
     def _acquire_on_empty(self, now: float) -> list[Effect]:
         """Handles a lease store without state for this run: it is new, or it lost its data."""
@@ -569,6 +594,8 @@ class LeaseCore:
         elif may_miss and any(peer.leads for peer in peers):
             # That peer may have been partitioned from us since it answered, and have merged more.
             self.why_waiting = "this store may be missing rounds, and a peer leads"
+        elif replica.may_have_lost_rounds:
+            return self._acquire_after_power_cut(now)
         else:
             return self._acquire(now)
         self._peers = None
@@ -677,7 +704,8 @@ def promotion_refusal(
             "standby then takes over without losing rounds"
         )
     is_free = reading is not None and reading.holder is None and not core.is_outdated(reading)
-    if is_free and reading is not None and core.store_id in (reading.in_sync or ()):
+    is_listed = reading is not None and core.store_id in (reading.in_sync or ())
+    if is_free and is_listed and reading is not None and not core.needs_peers(reading):
         return Reason.HUB_ANSWERS, (
             "Redis answers and this store is in sync, so this standby will take over shortly "
             "without losing rounds"

@@ -202,6 +202,10 @@ class Leadership:
         if self.core.may_announce:
             self.on_claim(self.claim())
 
+    async def peer_positions(self) -> list[tuple[int, int]]:
+        """Returns the term and global step of the newest record of each peer that answers."""
+        return [peer.position for peer in await self._ask_peers()]
+
     async def why_not_promoted(self, *, has_cut: bool) -> tuple[Reason, str] | None:
         """Queries the lease store and peers, and returns any reason to refuse a promotion."""
         peers, seen = await asyncio.gather(self._ask_peers(), self._read_lease())

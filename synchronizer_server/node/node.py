@@ -23,13 +23,13 @@ from synchronizer_server.node.assembly import Assembled, Resources, assemble
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.promotion import PromotionHandler
 from synchronizer_server.node.standby import StandbyCopy
-from synchronizer_server.tasks import cancel, first_of
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.settings import ServerSettings
+from synchronizer_server.tasks import cancel, first_of
 
 logger = logging.getLogger(__name__)
 
@@ -205,8 +205,7 @@ class Node:
 
         async def before_serving() -> None:
             if election is not None and replicas is not None:
-                identity = election.identity
-                await self._resources.store_runner.submit(lambda: identity.set_in_sync(True))
+                await self._resources.store_runner.submit(election.identity.mark_leading)
                 # Redis may be down indefinitely, so the wait must be interruptible.
                 await first_of(replicas.barrier.begin(), stopping.wait())
                 if not replicas.barrier.core.begun:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -60,6 +61,7 @@ class StandbyCopy:
         """
         self._follower = self._new_follower()
         self._is_acquiring = False
+        self._check_for_lost_rounds()
         self._resources.collect_garbage()
         await self._follower.load()
         await self._resources.store_runner.submit(self._resources.record_settings)
@@ -143,25 +145,37 @@ class StandbyCopy:
         if follower.persisted is not None:
             replica.may_lead = True
             replica.position = follower.persisted
+        self._check_for_lost_rounds()
         if follower.streaming:
             replica.leader_seen_at = self._last_seen_at = self._resources.clock()
             if follower.in_sync != identity.in_sync:
-                in_sync = follower.in_sync
-                self._resources.store_runner.submit(lambda: self._persist_in_sync(in_sync))
+                self._persist(partial(identity.set_in_sync, follower.in_sync))
             replica.in_sync = follower.in_sync
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
         else:
             replica.leader_seen_at = None
             replica.in_sync = identity.in_sync
 
-    def _persist_in_sync(self, in_sync: bool) -> None:
-        """Persists the in-sync flag. A failure is retried on the leader's next message."""
-        try:
-            self._election.identity.set_in_sync(in_sync)
-        except DilocoError as error:
-            self._changes.log("identity", str(error.reason), error.message, level=logging.WARNING)
-        else:
-            self._changes.forget("identity")
+    def _check_for_lost_rounds(self) -> None:
+        identity, has_caught_up = self._election.identity, self._follower.has_caught_up
+        replica = self._election.leadership.core.replica
+        replica.may_have_lost_rounds = identity.may_have_lost_rounds and not has_caught_up
+        if identity.may_have_lost_rounds and has_caught_up:
+            self._persist(identity.mark_complete)
+
+    def _persist(self, change: Callable[[], None]) -> None:
+        """Changes the identity off the loop. A failure is retried on the leader's next message."""
+
+        def write() -> None:
+            try:
+                change()
+            except DilocoError as error:
+                level = logging.WARNING
+                self._changes.log("identity", str(error.reason), error.message, level=level)
+            else:
+                self._changes.forget("identity")
+
+        self._resources.store_runner.submit(write)
 
     @property
     def position(self) -> tuple[int, int]:
@@ -171,7 +185,8 @@ class StandbyCopy:
     @property
     def was_in_sync(self) -> bool:
         """Whether that cut held every published round when the leader was last seen."""
-        return self._election.identity.in_sync
+        identity = self._election.identity
+        return identity.in_sync and not identity.may_have_lost_rounds
 
     def silent_s(self) -> float | None:
         """Returns the seconds since the leader was last seen; None if it never was."""

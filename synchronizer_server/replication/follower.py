@@ -88,6 +88,7 @@ class Follower:
         streaming: True while a leader's stream is open and the run has been identified.
         in_sync: the leader's last notice. It outlasts the stream, because it decides whether this
             store may take over. A new stream resets it to False.
+        has_caught_up: whether a leader's newest record has been stored since the start.
         claim: claim of the leader that was last followed.
         description: the stored description of the run.
         record: the newest record that is persisted here.
@@ -124,7 +125,7 @@ class Follower:
         self._buffers: BufferReceiver | None = None
         self._progress, self._writing = ProgressReporter(), asyncio.Lock()
         self.streaming = False
-        self.in_sync = False
+        self.in_sync = self.has_caught_up = False
         self.claim: Claim | None = None
         self.description: RunDescription | None = None
         self.record: RoundRecord | None = None
@@ -439,6 +440,7 @@ class Follower:
         reach(FaultPoint.BEFORE_ACKNOWLEDGE)
         record = transfer.record
         await self._fragments.commit(record)
+        self.has_caught_up = True
         self._progress.acknowledged()
         ack = pb.ReplicateAck(term=record.term, global_step=record.global_step)
         await self._write(call, pb.ReplicateRequest(ack=ack))

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import ranges_of
@@ -30,10 +31,14 @@ from synchronizer_server.shards.group import RETRY_S, Group, Shards
 from synchronizer_server.shards.norms import check_norms_fit
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.disk import DiskStore
+from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
+
+_PEER_WAIT_TIMEOUTS: Final = 10
+"""Lease timeouts for which a store without its snapshot waits for a peer that starts with it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +52,8 @@ class Resharding:
         shards: its shards; None if it holds the fragments itself.
         settings: settings of the run.
         runner: runs the store.
+        identity: the store's identity; None without peers.
+        peer_positions: asks for each peer's newest term and global step; None without peers.
     """
 
     store: DiskStore
@@ -55,13 +62,15 @@ class Resharding:
     shards: Shards | None
     settings: RunSettings
     runner: Runner
+    identity: StoreIdentity | None
+    peer_positions: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None
 
     async def run(self) -> None:
         """Puts the fragments of the newest record where they are configured to be.
 
         Raises:
             UsageError: CONFIG_CONFLICT if the stores of the earlier shards are not in reach;
-                SNAPSHOT_NOT_FOUND if a restored snapshot is not.
+                SNAPSHOT_NOT_FOUND if a restored snapshot is not, and no peer continues the run.
             DilocoError: a store is damaged or full; RUN_MISMATCH if a shard holds another run.
         """
         store, submit = self.store, self.runner.submit
@@ -70,7 +79,14 @@ class Resharding:
         if stored is None or stored == wanted == 1:
             return
         await submit(store.check)
-        if (snapshot := await submit(self._restored_snapshot)) is not None:
+        try:
+            snapshot = await submit(self._restored_snapshot)
+        except UsageError as error:
+            if error.reason is not Reason.SNAPSHOT_NOT_FOUND or not await self._peer_is_ahead():
+                raise
+            await submit(self._start_empty)
+            return
+        if snapshot is not None:
             logger.info("loading the snapshot at %s", snapshot.folder)
             if self.shards is None:
                 await submit(partial(self._load_snapshot, snapshot))
@@ -146,8 +162,28 @@ class Resharding:
             Reason.SNAPSHOT_NOT_FOUND,
             f"the run was restored from {snapshot.folder}, which holds its model but is no longer "
             "there; give the folder of that snapshot with --snapshots, or restore another. If a "
-            "peer already leads the run, start this synchronizer and its shards with empty stores",
+            "peer has continued the run, start that peer first",
         )
+
+    async def _peer_is_ahead(self) -> bool:
+        """Whether a peer has continued the restored run, and so can fill this store."""
+        if self.peer_positions is None:
+            return False
+        own_term = self.store.cut().record.term
+        for _ in range(_PEER_WAIT_TIMEOUTS):
+            if any(term > own_term for term, _ in await self.peer_positions()):
+                return True
+            await asyncio.sleep(self.settings.lease_timeout_s)
+        return False
+
+    def _start_empty(self) -> None:
+        logger.warning(
+            "the snapshot that this store was restored from is gone, but a peer has continued the "
+            "run; copying the run from its leader instead"
+        )
+        assert self.identity is not None, "it has peers"
+        self.identity.set_in_sync(False)
+        self.store.clear()
 
     def _load_snapshot(self, snapshot: SnapshotRanges) -> None:
         layout = layout_from(self.store.read_run(), self.settings)
@@ -222,5 +258,7 @@ class Resharding:
                     record.global_step,
                     records[0].global_step,
                 )
+                if self.identity is not None:
+                    await self.runner.submit(self.identity.mark_rounds_lost)
                 await self.runner.submit(partial(self.store.fall_back, record))
             return

@@ -422,6 +422,17 @@ class DiskStore:
             pending = pending_restore(directory, global_step)
         return None if pending is None else SnapshotRanges(*pending)
 
+    def clear(self) -> None:
+        """Removes all rounds, so that a leader can fill the store. Load it again afterwards."""
+        make_directory(self._paths.unfinished)
+        # The newest record goes last, or a crash would bring back rounds that a restore discarded.
+        for record in self._paths.records():
+            self._discard([record.path])
+            sync_path(record.path.parent)
+        self._discard([directory / RESTORING_FILE for _, directory in self._paths.terms()])
+        self._sweep(set(), keeps_terms=True)
+        self._loaded = False
+
     def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
         name = SnapshotName(restored.record.term, restored.record.global_step)
         pointer = self._snapshots.ranges(name, restored.num_shards).encode()

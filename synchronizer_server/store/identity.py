@@ -1,85 +1,130 @@
-"""A store's identity: its stable id, its last known in-sync state and any forced promotion."""
+"""A store's identity: its stable id, whether it has all rounds, and any forced promotion."""
 
 from __future__ import annotations
 
 import json
 import re
 import secrets
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store.files import make_directory, read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.paths import StorePaths
 
 _ID: Final = re.compile(r"[0-9a-f]{16}")
+_NO_BOOT: Final = "unknown"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flags:
+    """The changing part of an identity.
+
+    Attributes:
+        in_sync: see `StoreIdentity.in_sync`.
+        forced_term: see `StoreIdentity.forced_term`.
+        unsynced_in_boot: the boot whose page cache may hold rounds that the disk lacks; empty if
+            every round is synced.
+    """
+
+    in_sync: bool = True
+    forced_term: int = 0
+    unsynced_in_boot: str = ""
 
 
 class StoreIdentity:
     """The file ``identity.json`` of a store, which is created if it is missing.
 
+    Each change is durable, or raises DilocoError ``STORAGE_FAILED`` or ``DISK_FULL``.
+
     Args:
         root: directory of the store.
+        defers_sync: whether this process acknowledges or publishes rounds without syncing them.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` for an invalid file, ``STORAGE_FAILED``, ``DISK_FULL``.
     """
 
-    def __init__(self, root: Path) -> None:
-        self._path = root / "identity.json"
+    def __init__(self, root: Path, *, defers_sync: bool = False) -> None:
+        self._path, self._defers_sync = root / "identity.json", defers_sync
         make_directory(root)
         data = read_if_exists(self._path)
         if data is None:
-            self.store_id, self._in_sync, self._forced_term = secrets.token_hex(8), True, 0
-            self._write(in_sync=True, forced_term=0)
+            self.store_id, self._flags = secrets.token_hex(8), Flags()
+            self._write(self._flags)
         else:
-            self.store_id, self._in_sync, self._forced_term = self._read(data)
+            self.store_id, self._flags = self._read(data)
+        # The first record is always synced, so an empty store has lost nothing.
+        is_empty = self.may_have_lost_rounds and not StorePaths(root, 0).records()
+        if is_empty or (defers_sync and not self._flags.unsynced_in_boot):
+            self.mark_complete()
 
     @property
     def in_sync(self) -> bool:
         """Whether the store last had every published round. True if it never followed a leader."""
-        return self._in_sync
+        return self._flags.in_sync
 
     def set_in_sync(self, in_sync: bool) -> None:
-        """Durably records whether the store is in sync.
-
-        Raises:
-            DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
-        """
-        if in_sync != self._in_sync:
-            self._write(in_sync=in_sync, forced_term=self._forced_term)
-            self._in_sync = in_sync  # only after the write, so that a failed one is retried
+        """Records whether the store is in sync."""
+        self._change(replace(self._flags, in_sync=in_sync))
 
     @property
     def forced_term(self) -> int:
         """The term that this store leads by forced promotion; 0 for none."""
-        return self._forced_term
+        return self._flags.forced_term
 
     def set_forced_term(self, term: int) -> None:
-        """Durably records the term of a forced promotion; 0 clears it.
+        """Records the term of a forced promotion; 0 clears it."""
+        self._change(replace(self._flags, forced_term=term))
 
-        Raises:
-            DilocoError: ``STORAGE_FAILED``, ``DISK_FULL``.
+    @property
+    def may_have_lost_rounds(self) -> bool:
+        """Whether a power cut may have taken rounds for which Redis still lists it as in sync.
+
+        A lost round may leave no trace, so every restart of the machine counts as a power cut.
         """
-        if term != self._forced_term:
-            self._write(in_sync=self._in_sync, forced_term=term)
-            self._forced_term = term
+        boot = self._flags.unsynced_in_boot
+        return bool(boot) and boot != boot_id()
 
-    def _write(self, *, in_sync: bool, forced_term: int) -> None:
-        fields: dict[str, object] = {"store_id": self.store_id, "in_sync": in_sync}
-        if forced_term:  # omitted otherwise, so that releases without this key can read the file
-            fields["word_term"] = forced_term
-        text = json.dumps(fields)
-        write_atomic(self._path, text.encode(), sync=True)
+    def mark_rounds_lost(self) -> None:
+        """Sets `may_have_lost_rounds`, for a power cut on the machine of a shard."""
+        self._change(replace(self._flags, unsynced_in_boot=_NO_BOOT))
+
+    def mark_complete(self) -> None:
+        """Clears `may_have_lost_rounds`, once the store has its leader's newest round."""
+        self._change(replace(self._flags, unsynced_in_boot=boot_id() if self._defers_sync else ""))
+
+    def mark_leading(self) -> None:
+        """Records that the store has begun a term, so that its rounds are those of the run."""
+        self.set_in_sync(True)
+        self.mark_complete()
+
+    def _change(self, flags: Flags) -> None:
+        if flags != self._flags:
+            self._write(flags)
+            self._flags = flags  # only after the write, so that a failed one is retried
+
+    def _write(self, flags: Flags) -> None:
+        fields: dict[str, object] = {"store_id": self.store_id, "in_sync": flags.in_sync}
+        # These are omitted if empty, so that releases without them can read the file.
+        if flags.forced_term:
+            fields["word_term"] = flags.forced_term
+        if flags.unsynced_in_boot:
+            fields["unsynced_in_boot"] = flags.unsynced_in_boot
+        write_atomic(self._path, json.dumps(fields).encode(), sync=True)
         sync_path(self._path.parent)
 
-    def _read(self, data: bytes) -> tuple[str, bool, int]:
+    def _read(self, data: bytes) -> tuple[str, Flags]:
         try:
             value = json.loads(data)
             store_id, in_sync = value["store_id"], value["in_sync"]
-            forced_term = value.get("word_term", 0)
+            forced_term, boot = value.get("word_term", 0), value.get("unsynced_in_boot", "")
             is_term = type(forced_term) is int and 0 <= forced_term <= MAX_COUNT
-            if not (isinstance(in_sync, bool) and is_term and _ID.fullmatch(store_id)):
+            are_typed = isinstance(in_sync, bool) and isinstance(boot, str)
+            if not (are_typed and is_term and _ID.fullmatch(store_id)):
                 raise ValueError("a field has an invalid value")
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DilocoError(
@@ -88,4 +133,13 @@ class StoreIdentity:
                 "sync, or start with an empty store, which the leader will fill",
                 path=self._path,
             ) from error
-        return store_id, in_sync, forced_term
+        return store_id, Flags(in_sync=in_sync, forced_term=forced_term, unsynced_in_boot=boot)
+
+
+@cache
+def boot_id() -> str:
+    """Returns the id of the kernel's current boot, or one of this process where it has none."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    except OSError:
+        return secrets.token_hex(16)

@@ -19,6 +19,7 @@ from synchronizer_server.core.election import (
     RenewLease,
     Role,
     StepDown,
+    promotion_refusal,
 )
 
 TIMEOUT_S = 4.0
@@ -375,3 +376,38 @@ def test_releasing_the_lease_does_not_clear_the_in_sync_set():
     core.step_down("the process stops")
     core.replica.may_lead = False
     assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 1.0) == []
+
+
+def after_a_power_cut(in_sync: set[str] | None) -> LeaseCore:
+    """A process of three that has waited out its start, and holds round 10 of term 4."""
+    core = make(num_peers=2)
+    core.replica.position, core.replica.may_have_lost_rounds = (4, 10), True
+    core.on_lease_read(reading(term=4, in_sync=in_sync), 0.0)
+    return core
+
+
+@pytest.mark.parametrize("in_sync", [{"mine", "x"}, None])
+@pytest.mark.parametrize(
+    ("positions", "effect"),
+    [
+        ([], AskPeers()),
+        ([(4, 9)], AskPeers()),
+        ([(4, 9), (0, 0)], AskPeers()),  # That peer is still loading its store.
+        ([(4, 9), (4, 11)], AskPeers()),
+        ([(4, 9), (4, 10)], AcquireLease(5)),
+    ],
+)
+def test_after_a_power_cut_every_peer_must_have_no_more_rounds(in_sync, positions, effect):
+    core = after_a_power_cut(in_sync)
+    core.on_peers([Peer(position=x) for x in positions], 1.0)
+    assert core.on_lease_read(reading(term=4, in_sync=in_sync), TIMEOUT_S) == [effect]
+
+
+def test_after_a_power_cut_the_only_store_in_sync_needs_no_peer():
+    core = after_a_power_cut({"mine"})
+    assert core.on_lease_read(reading(term=4, in_sync={"mine"}), 1.0) == [AcquireLease(5)]
+
+
+def test_store_that_waits_for_a_peer_after_a_power_cut_may_be_promoted():
+    core, listed = after_a_power_cut({"mine", "x"}), reading(term=4, in_sync={"mine", "x"})
+    assert promotion_refusal(core, listed, [], TIMEOUT_S, has_cut=True) is None

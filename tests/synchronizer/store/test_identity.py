@@ -8,6 +8,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.store.identity import StoreIdentity
+from synchronizer_server.store.paths import StorePaths
 from tests.support.synchronizer.store_faults import failing
 
 
@@ -52,3 +53,23 @@ def test_invalid_forced_term_is_damage(tmp_path: Path, value: str) -> None:
     with pytest.raises(DilocoError) as caught:
         StoreIdentity(tmp_path)
     assert caught.value.reason is Reason.STORE_CORRUPT
+
+
+@pytest.mark.parametrize(
+    ("defers_sync", "has_record", "is_in_doubt"),
+    [(True, True, True), (True, False, False), (False, True, False)],
+)
+def test_restart_of_the_machine_puts_only_unsynced_rounds_in_doubt(
+    tmp_path, monkeypatch, *, defers_sync, has_record, is_in_doubt
+):
+    StoreIdentity(tmp_path, defers_sync=defers_sync)
+    if has_record:
+        (record := StorePaths(tmp_path, 0).record(1, 5)).parent.mkdir(parents=True)
+        record.touch()
+    assert not StoreIdentity(tmp_path, defers_sync=defers_sync).may_have_lost_rounds
+    monkeypatch.setattr("synchronizer_server.store.identity.boot_id", lambda: "the next boot")
+    for durability_changes in (False, True):
+        identity = StoreIdentity(tmp_path, defers_sync=defers_sync != durability_changes)
+        assert identity.may_have_lost_rounds is is_in_doubt
+    identity.mark_complete()
+    assert not StoreIdentity(tmp_path).may_have_lost_rounds
