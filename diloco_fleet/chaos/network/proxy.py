@@ -31,6 +31,7 @@ from typing import Any, Final, Self, TypeVar
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import Address, parse_address
 from diloco_fleet.chaos.network.pipe import Direction, Pipe
+from diloco_fleet.chaos.network.sockets import has_connection
 
 T = TypeVar("T")
 
@@ -133,6 +134,10 @@ class ProxiedLink:
             raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
         self._call(lambda: self._core.change(way, rate=(bytes_per_s,)))
 
+    def reserve(self, pid: Callable[[], int | None]) -> None:
+        """Resets new connections unless they come from the process that ``pid`` then returns."""
+        self._core.client_pid = pid
+
     def state(self) -> LinkState:
         """Returns the link's current counters."""
         return self._call(self._core.state)
@@ -143,6 +148,7 @@ class _LinkCore:
 
     def __init__(self, listener: socket.socket, target: Address) -> None:
         self.listener = listener
+        self.client_pid: Callable[[], int | None] | None = None
         self._target = target
         self._ways = {Way.UP: Direction(), Way.DOWN: Direction()}
         self._broken = False
@@ -202,12 +208,20 @@ class _LinkCore:
             bytes_down=self._ways[Way.DOWN].num_bytes,
         )
 
+    async def _admits(self, client: socket.socket) -> bool:
+        if self.client_pid is None:
+            return True
+        pid, ports = self.client_pid(), (client.getpeername()[1], client.getsockname()[1])
+        return pid is not None and await asyncio.to_thread(has_connection, pid, *ports)
+
     async def _carry(self, client: socket.socket) -> None:
         """Relays one connection until both directions end. A reset is passed on."""
         server: socket.socket | None = None
         ended = False
         try:
             _prepare(client)
+            if not await self._admits(client):
+                return
             # A partitioned target must not see new connections either.
             await self._ways[Way.UP].until_open()
             server = await _connect(self._target)

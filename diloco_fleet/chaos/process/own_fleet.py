@@ -157,6 +157,7 @@ class OwnFleet:
             self._journal = FleetJournal(files.metrics_of(FLEET), echo)
             self._stack.callback(self._journal.close)
             self._supervisor = self._make_supervisor(self.plan)
+            self.wiring.reserve_peer_links(lambda name: self.pids()[name])
             self._journal.record("start", address=self.plan.address, pid=os.getpid())
             self._thread = threading.Thread(target=self._run, name="supervisor", daemon=True)
             self._thread.start()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -72,6 +73,16 @@ class Wiring:
             if address in text:
                 text = text.replace(address, self._link(connects, listens, address).address)
         return text
+
+    def reserve_peer_links(self, pid_of: Callable[[str], int | None]) -> None:
+        """Keeps all other processes off the links between synchronizers. Call it after `wired`.
+
+        Synchronizers tell learners their own and their peers' addresses, which are those of these
+        links. A learner would otherwise bypass a fault on its own links.
+        """
+        for (connects, listens), link in self._links.items():
+            if connects in self._listens and listens != REDIS:
+                link.reserve(partial(pid_of, connects))
 
     def between(self, one: str, other: str) -> list[tuple[ProxiedLink, bool]]:
         """Returns the links between two processes, each with whether ``one`` is the client."""

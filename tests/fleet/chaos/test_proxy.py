@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import os
 import random
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.chaos.network.pipe import BUFFER_BYTES
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
+from diloco_fleet.chaos.process.wiring import Wiring
+from diloco_fleet.local.process import ProcessSpec
 
 PATIENCE_S = 60.0
 MOMENT_S = 0.3
@@ -302,3 +307,28 @@ def test_invalid_link_settings_are_refused(proxies: Proxies, server: Server) -> 
     ):
         with pytest.raises(UsageError):
             wrong()
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1"])
+def test_only_a_synchronizer_can_use_the_addresses_that_it_tells_learners(proxies, server, host):
+    """Those are the links between the synchronizers, which a learner's partition leaves open."""
+    addresses = (server.address, "127.0.0.1:1")
+    specs = [
+        ProcessSpec(name=f"synchronizer-{i}", command=("--peers", x), log=Path(), environment={})
+        for i, x in enumerate(reversed(addresses))
+    ]
+    wiring = Wiring(proxies, SimpleNamespace(synchronizers=specs, addresses=addresses, redis=None))
+    port = int(wiring.wired(specs[1]).command[1].rpartition(":")[2])
+    pids = {"synchronizer-1": os.getppid()}
+    wiring.reserve_peer_links(pids.get)
+    if ":" in host and not Path("/proc/net/tcp6").exists():
+        pytest.skip("this kernel has no IPv6 sockets")
+    with (
+        pytest.raises(ConnectionResetError),
+        socket.create_connection((host, port), PATIENCE_S) as learner,
+    ):
+        learner.recv(1)
+    pids["synchronizer-1"] = os.getpid()
+    with socket.create_connection((host, port)) as peer, server.accept() as accepted:
+        peer.sendall(b"!")
+        assert accepted.recv(1) == b"!"

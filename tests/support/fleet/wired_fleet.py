@@ -62,6 +62,8 @@ class WiredFleet(FleetView):
         self._journal = FleetJournal(files.metrics_of(FLEET), self.said.append)
         self._outcome: RunOutcome | None = None
         self._supervisor = self._make_supervisor(plan, resolved.run.value.run_id)
+        processes = {process.name: process for process in self._supervisor.processes}
+        self.wiring.reserve_peer_links(lambda name: processes[name].pid)
         self._thread = threading.Thread(target=self._run, name="supervisor", daemon=True)
         self._thread.start()
         self.wait_until(files.fleet.exists, "the processes to be started")
