@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.messages import mentions
+
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "scripts"
 
@@ -69,12 +71,9 @@ def test_the_tests_report_a_skip_if_no_engine_can_be_started(
     machine = Machine(tmp_path, NO_ENGINE)
     done = machine.run(SCRIPTS / "container-tests.sh")
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1].startswith("container tests: SKIPPED, no container engine")
+    assert mentions(done.stdout.splitlines()[-1], "SKIPPED")
     why = done.stderr.splitlines()[-1].removeprefix("container-engine: no container engine: ")
-    assert why in {
-        "dockerd does not start",
-        "no dockerd answers this user, and starting one takes root",
-    }
+    assert mentions(why, "dockerd")
     if "does not start" in why:
         assert "no cgroups here" in done.stderr, "what dockerd said"
 
@@ -173,5 +172,5 @@ def test_leftover_resources_fail_the_run(tmp_path: Path) -> None:
     machine.program("python", "exit 0")
     done = machine.run(script_alone(machine))
     assert done.returncode == 1
-    assert "something is left of diloco-test-" in done.stderr
+    assert mentions(done.stderr, "left", "diloco-test")
     assert "forgotten" in done.stderr

@@ -53,6 +53,7 @@ from tests.support.deploy.manifests import (
     require_builder,
     walk,
 )
+from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
@@ -261,7 +262,7 @@ def test_a_learner_logs_that_it_waits_for_its_certificate(tmp_path: Path) -> Non
         check=True,
         timeout=60,
     )
-    assert done.stdout.startswith("Secret learner-tls-1 is not there yet")
+    assert mentions(done.stdout.splitlines()[0], "Secret", "learner-tls-1")
     assert len(done.stdout.splitlines()) == 1
 
 

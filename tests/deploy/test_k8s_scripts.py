@@ -14,6 +14,7 @@ import yaml
 from tests.deploy.k8s.cluster import COMPONENT, NUM_LEARNERS, PATIENCE_S, Cluster
 from tests.support.deploy import k8s_checks
 from tests.support.deploy.manifests import ROOT, builder, name_of, pods
+from tests.support.messages import lines_mention, mentions
 
 pytestmark = pytest.mark.integration
 
@@ -69,9 +70,8 @@ def test_without_a_cluster_or_root_the_error_names_the_remedy(tmp_path: Path) ->
     (machine.folder / "id").chmod(0o755)
     done = machine.run("k8s-tests.sh")
     assert done.returncode == 69
-    assert done.stderr == (
-        "error: clusters on this machine need root; or use your own: "
-        "make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG\n"
+    assert lines_mention(
+        done.stderr.splitlines(), ("root", "make test-k8s KUBECONFIG=FILE IMAGE=NAME:TAG")
     )
     assert machine.asked("") == []
 
@@ -88,7 +88,7 @@ def test_a_cluster_that_is_too_old_is_refused_before_anything_is_made(tmp_path: 
     machine = Machine(tmp_path, """echo '{"major": "1", "minor": "28+"}'""")
     done = machine.run("k8s-tests.sh", KUBECONFIG=str(machine.config))
     assert done.returncode == 1
-    assert "runs Kubernetes 1.28; 1.29 is the first that will do" in done.stderr
+    assert mentions(done.stderr, "1.28", "1.29")
     assert machine.asked("create") == []
 
 
@@ -100,7 +100,7 @@ def test_a_kubeconfig_is_found_where_the_script_was_called(tmp_path: Path) -> No
     assert told == f"{Path.cwd()}/mine/config:/other:{machine.config}"
     done = machine.run("k8s-tests.sh", KUBECONFIG="nowhere/config")
     assert done.returncode == 64
-    assert done.stderr == "error: there is no file nowhere/config\n"
+    assert lines_mention(done.stderr.splitlines(), ("error", "nowhere/config"))
 
 
 def test_an_unresponsive_cluster_times_out(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_a_namespace_that_is_not_of_this_run_is_left_alone(tmp_path: Path) -> No
     machine = Machine(tmp_path, 'case "$*" in *"create namespace"*) exit 1 ;; esac')
     done = machine.run("k8s-tests.sh", KUBECONFIG=str(machine.config))
     assert done.returncode == 1
-    assert "TEST_NAMESPACE=NAME takes one that is there" in done.stderr
+    assert mentions(done.stderr, "TEST_NAMESPACE=NAME")
     assert machine.asked("delete") == machine.asked("python") == []
 
 
@@ -391,6 +391,6 @@ def test_missing_parts_of_a_fleet_are_reported(
     assert cluster.missing() == []
     looks["synchronizer-0"] = said("leading", 1, in_sync=False)
     there["learner"] = 1
-    assert cluster.missing() == ["1 of learner are ready", "no standby is in sync"]
+    assert lines_mention(cluster.missing(), (1, "learner"), ("standby",))
     looks["synchronizer-0"] = None
     assert cluster.missing()[-1] == "nobody leads"

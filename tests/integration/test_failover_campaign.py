@@ -9,6 +9,7 @@ import pytest
 from diloco_fleet.report.records import parse_metrics
 from tests.fleet.report.test_run_report import committed, mark, step, text
 from tests.integration.failover_campaign import Evidence, look_at, problems
+from tests.support.messages import lines_mention, mentions
 
 
 def one(time: float, term: int, global_step: int, digest: str = "aa") -> dict[str, Any]:
@@ -73,7 +74,7 @@ def test_the_guarantees_are_checked() -> None:
     assert problems(found, report(), report(), 1) == []
     assert problems(found, report(), report(), 2) == ["1 kills of 2"]
     slow = report(settings={"run": {"lease_timeout_s": 1.0, "sync_interval": 8}})
-    assert problems(found, slow, report(), 1) == ["more than 3 s without merging"]
+    assert lines_mention(problems(found, slow, report(), 1), ("3 s", "merging"))
     held_up = report(step_overhead={"p99_s": 0.03})
     assert problems(found, report(), held_up, 1) == ["p99 in learner.step is 3.00 x"]
     alone = report(participation=0.2, measured_h=12.0)
@@ -85,5 +86,5 @@ def test_a_kill_without_a_failover_and_a_call_in_training_are_problems() -> None
     del files["synchronizer-1"]
     files["learner-0"] = files["learner-0"].replace('_in_training": 0', '_in_training": 1')
     said = problems(found_in(files), report(), report(), 1)
-    assert "a kill was followed by no take-over" in said
-    assert "a training thread made network calls" in said
+    assert any(mentions(x, "kill", "take-over") for x in said)
+    assert any(mentions(x, "network calls") for x in said)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.fleet.harness import Fleet, small
 from tests.support.fleet.replaying import assert_replays, said
+from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
@@ -61,7 +62,7 @@ def test_a_killed_learner_comes_back_with_the_inner_state_of_a_peer(tmp_path: Pa
         assert [x["local_step"] for x in donor] == list(range(1, len(donor) + 1))
         wait_for_its_merge(fleet)
         assert_replays(fleet)
-        assert "begins with the inner state of learner-0" in said(fleet, "tape", "show")
+        assert mentions(said(fleet, "tape", "show"), "inner state of learner-0")
     finally:
         fleet.close()
 

@@ -20,6 +20,7 @@ from learner_client.checkpoint.training_state import load_training_state
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.harness import Fleet, assert_refused, diloco
 from tests.support.fleet.replaying import assert_complete
+from tests.support.messages import lines_mention, mentions
 
 pytestmark = pytest.mark.integration
 
@@ -100,7 +101,7 @@ def test_a_snapshot_is_taken_while_the_fleet_runs(fleet: Fleet) -> None:
     assert taken.returncode == 0, taken.stderr
     [line] = fleet.lines("synchronizer", "snapshot")
     name = line["snapshot"]
-    assert taken.stdout == f"snapshot {name} is complete and includes learner-0, learner-1\n"
+    assert lines_mention(taken.stdout.splitlines(), (name, "complete", "learner-0, learner-1"))
     assert fleet.status()["snapshot"]["complete"] == name
     assert listed(fleet) == [f"{name}  learner-0, learner-1"]
 
@@ -111,7 +112,8 @@ def test_a_learner_that_dies_in_the_middle_is_left_out(struck: Struck) -> None:
     taken = diloco("snapshot", "--run-dir", str(fleet.files.root))
     assert taken.returncode == 0, taken.stderr
     complete, left_out = taken.stdout.splitlines()
-    assert complete.endswith("is complete and includes learner-0")
+    assert mentions(complete, "complete", "learner-0")
+    assert "learner-1" not in complete
     assert left_out.startswith("left out: learner-1: ")
     assert len(listed(fleet)) == 2
     fleet.wait_for_rounds(3)

@@ -9,6 +9,7 @@ import pytest
 from decoupled_diloco.storage.snapshots import SnapshotName
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.harness import Fleet, diloco, small
+from tests.support.messages import lines_mention
 
 pytestmark = pytest.mark.integration
 
@@ -45,7 +46,7 @@ def test_a_fleet_with_a_standby_goes_on_from_a_snapshot_and_fails_over(tmp_path:
         taken = diloco("snapshot", "--wait", "--run-dir", str(fleet.files.root))
         assert taken.returncode == 0, taken.stderr
         name = SnapshotName.parse(taken.stdout.split()[1])
-        assert taken.stdout == f"snapshot {name} is complete and includes learner-0, learner-1\n"
+        assert lines_mention(taken.stdout.splitlines(), (name, "complete", "learner-0, learner-1"))
         fleet.wait_for_rounds(6)
         fleet.kill_everything()
         given_up = fleet.rounds()

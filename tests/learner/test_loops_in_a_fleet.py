@@ -15,6 +15,7 @@ from learner_client.model import frozen
 from learner_client.step.divergence import MAX_RESTORES
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
+from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import serving
 
 pytestmark = pytest.mark.asyncio
@@ -174,9 +175,8 @@ async def test_a_learner_that_keeps_producing_nan_raises():
     optimizer = AdamW(model.parameters())
     settings = make_settings(num_learners=1, heartbeat_interval_s=0.05, heartbeat_timeout_s=0.5)
     async with serving(settings=settings) as fleet, learner_of(fleet, "a", model, optimizer):
-        with pytest.raises(DilocoError, match="again after each of 5 restores") as caught:
+        with raises(Reason.NON_FINITE, 5, "restores"):
             await train_until(lambda: False, lambda: nan_step(model, optimizer))
-    assert caught.value.reason is Reason.NON_FINITE
 
 
 class Forgetful(OptimizerState):

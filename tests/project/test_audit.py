@@ -15,6 +15,8 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 from packaging.requirements import Requirement
 
+from tests.support.messages import mentions
+
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -126,8 +128,8 @@ def test_an_unneeded_or_uninstalled_pin_is_reported(audit: Any) -> None:
     pinned = {"click": version, "grpcio": "0.1", "no-such-package": "1.0"}
     packages = audit.explained(pinned, [(Requirement("grpcio"), "here")])
     told = audit.problems(packages)
-    assert f"click=={version}: nobody asks for it; run make lock" in told
-    assert "no-such-package==1.0: is not installed; run make test" in told
+    assert any(mentions(x, f"click=={version}", "make lock") for x in told)
+    assert any(mentions(x, "no-such-package==1.0", "make test") for x in told)
     assert any(x.startswith("grpcio: 0.1 is pinned, ") for x in told)
 
 
@@ -144,7 +146,7 @@ def test_a_package_without_a_reason_fails_the_audit(
     monkeypatch.setattr(audit, "asked_for", lambda: asked)
     assert audit.main() == 1
     told = capsys.readouterr().out
-    assert f"docker=={pins()['docker']}: nobody asks for it; run make lock" in told
+    assert mentions(told, f"docker=={pins()['docker']}", "make lock")
     assert f"{number} pinned packages, {number - 1} with a reason" in told
     assert "NO REASON" in (tmp_path / "packages.txt").read_text()
 
@@ -165,7 +167,7 @@ def test_advisories_are_asked_for_where_a_database_answers_and_decide_the_exit_c
     )
     monkeypatch.setattr(audit, "is_reachable", lambda _: False)
     assert audit.main() == 0
-    assert "no advisories: https://api.osv.dev/ cannot be reached" in capsys.readouterr().out
+    assert mentions(capsys.readouterr().out, "no advisories", "api.osv.dev")
 
 
 def test_a_database_without_a_server_is_unreachable(audit: Any) -> None:

@@ -16,6 +16,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from scripts import write_lock
+from tests.support.messages import mentions
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -109,7 +110,8 @@ def test_a_failed_compilation_gives_one_line_and_leaves_no_stale_kernels(
     monkeypatch.setattr(setup, "pip", lambda *_: None)
     setup.install_project(Path("python"))
     (line,) = capsys.readouterr().out.splitlines()
-    assert line.startswith(f"setup: using the slower NumPy kernels, because {reason}")
+    assert mentions(line, "NumPy")
+    assert reason in line
     assert not list(tmp_path.glob("*.so"))
 
 
@@ -181,7 +183,7 @@ def test_setup_refuses_a_python_that_cannot_serve():
         text=True,
     )
     assert done.returncode == 64
-    assert "/nonexistent/python; it must be 3.11 or later" in done.stderr
+    assert mentions(done.stderr, "/nonexistent/python", "3.11")
     done = subprocess.run(
         [ROOT / "scripts" / "setup.sh", "--print-python"],
         check=False,

@@ -16,6 +16,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from decoupled_diloco import health as ours
 from decoupled_diloco.errors import DilocoError, Reason
+from tests.support.messages import mentions
 
 
 @pytest.fixture
@@ -59,9 +60,9 @@ def test_missing_server_is_unhealthy() -> None:
 def test_learner_is_healthy_while_it_writes_its_steps(tmp_path: Path) -> None:
     name = tmp_path / "learner-id"
     arguments = ("writing", str(tmp_path), "--name-file", str(name), "--max-age", "60")
-    assert "learner-id cannot be read yet" in unwell(*arguments)
+    assert mentions(unwell(*arguments), name, "read")
     name.write_text("learner-7\n")
-    assert "learner-7.jsonl cannot be read yet" in unwell(*arguments)
+    assert mentions(unwell(*arguments), "learner-7.jsonl", "read")
     journal = tmp_path / "metrics" / "learner-7.jsonl"
     journal.parent.mkdir()
     journal.touch()

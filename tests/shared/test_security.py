@@ -18,6 +18,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import Identity, Proof, Role, identify
 from decoupled_diloco.security.tokens import KnownTokens, new_token, table_line
 from decoupled_diloco.security.validity import Subject
+from tests.support.messages import mentions
 from tests.support.tls_files import Authority, put
 
 METHOD = "/test.Service/Call"
@@ -167,7 +168,7 @@ async def test_a_server_does_not_take_up_a_certificate_for_clients_alone(
         authority.write(wrong, "synchronizer-synchronizer-0")
         for _ in range(2):
             assert await port.who(learner) == "learner/learner-0 certificate"
-    assert len([x for x in caplog.messages if "learner-1 and is not for servers" in x]) == 1
+    assert sum(mentions(x, "learner-1", "extended key usage") for x in caplog.messages) == 1
 
 
 CONFLICTS = {

@@ -15,6 +15,7 @@ import torch
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, State
 from learner_client.checkpoint.training_state import TrainingState
+from tests.support.messages import log_lines, mentions
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec, ScriptedLearner
@@ -79,7 +80,8 @@ def test_a_recovered_learner_has_the_moments_that_its_donor_had_when_it_copied()
         (wait,) = [
             w for w, _ in fleet.synchronizer.engine.core.waits(0.0) if "recovery" in w.subject
         ]
-        assert wait.detail == "learner-0 copies its inner state at its next inner step"
+        assert wait.reason == "donor_copy"
+        assert mentions(wait.detail, "learner-0")
         await fleet.apply(Step(learner=0))
         new, donor = fleet.learners[2], fleet.learners[0]
         assert moments(new)
@@ -213,7 +215,7 @@ def test_a_donor_whose_copy_fails_trains_on_and_the_next_is_asked(caplog):
         await train(fleet, 1, 0, 1, 2)
 
     play(story)
-    assert "learner-0: the inner state could not be copied" in caplog.text
+    assert log_lines(caplog, logging.ERROR, "learner-0", "inner state")
 
 
 def test_two_learners_recover_at_once():

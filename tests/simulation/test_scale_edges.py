@@ -16,6 +16,7 @@ from diloco_fleet.simulation.scale.planner import Option, recommend, survey
 from diloco_fleet.simulation.scale.simulate import simulate
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
+from tests.support.messages import mentions
 
 CALM = FleetModel(mtbi=math.inf, duration=120.0, params=1e8)
 RUN = RunSettings()
@@ -119,4 +120,4 @@ def test_the_plan_finds_an_h_that_rounds_can_keep(step: float, run) -> None:
 
 
 def test_an_endless_h_is_an_objection() -> None:
-    assert plan(CALM, intervals=[10**9])[0].objection == "H too high to simulate"
+    assert mentions(plan(CALM, intervals=[10**9])[0].objection, "H", "simulate")

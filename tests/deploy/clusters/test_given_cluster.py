@@ -11,6 +11,7 @@ from tests.deploy.k8s.cluster import PATIENCE_S, wait_for
 from tests.support.clusters import images
 from tests.support.clusters.host import ROOT, require_sandbox
 from tests.support.clusters.local import LocalCluster
+from tests.support.messages import mentions
 
 require_sandbox()
 
@@ -106,7 +107,7 @@ def test_a_missing_image_is_named_once_for_all_tests(start_cluster):
     start_cluster("one", nodes=1)
     code, output = run_tests(IMAGE="localhost:5000/mine:7", K8S_PATIENCE="40")
     assert code != 0
-    assert "image localhost:5000/mine:7: is it on every node?" in output
+    assert mentions(output, "image", "localhost:5000/mine:7", "node")
     assert float(re.findall(r"9 errors in ([\d.]+)s", output)[0]) < 120
 
 

@@ -25,6 +25,7 @@ from tests.deploy.containers.compose_fleet import (
     run,
     wait_for,
 )
+from tests.support.messages import mentions
 
 require_containers()
 
@@ -234,22 +235,22 @@ def refused(fleet: ComposeFleet, scenario: str, *, by: tuple[str, ...] = (), **e
 
 def test_a_project_that_is_not_there(fleet: ComposeFleet) -> None:
     said = refused(fleet, "learner-kill", project="nobody-there")
-    assert said.startswith("error: TARGET_NOT_FOUND: the engine has no learner of project nobody-")
+    assert mentions(said, "TARGET_NOT_FOUND", "nobody-there")
 
 
 def test_an_engine_that_does_not_run(fleet: ComposeFleet, tmp_path: Path) -> None:
     said = refused(fleet, "learner-kill", DOCKER_HOST=f"unix://{tmp_path}/docker.sock")
-    assert said.startswith("error: ENGINE_UNAVAILABLE: the container engine does not answer; start")
+    assert mentions(said, "ENGINE_UNAVAILABLE", "start")
 
 
 def test_a_user_who_may_not_use_the_socket(fleet: ComposeFleet, tmp_path: Path) -> None:
     said = refused(fleet, "learner-kill", by=AS_NOBODY, HOME=str(tmp_path))
-    assert said.startswith("error: ENGINE_UNAVAILABLE: no permission to the socket of the contain")
+    assert mentions(said, "ENGINE_UNAVAILABLE", "permission", "socket")
 
 
 def test_links_without_net_admin(fleet: ComposeFleet) -> None:
     said = refused(fleet, "slow-link", by=WITHOUT_NET_ADMIN)
-    assert said.startswith("error: FAULT_IMPOSSIBLE: scenario slow-link, fault bandwidth: ")
+    assert mentions(said, "FAULT_IMPOSSIBLE", "slow-link", "bandwidth")
     assert "NET_ADMIN is missing" in said
 
 

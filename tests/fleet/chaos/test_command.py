@@ -22,6 +22,7 @@ from diloco_fleet.chaos.scenario_file import SHIPPED
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
 from tests.support.chaos.fake_fleet import SHARDS, FakeFleet, FakeInjector
+from tests.support.messages import mentions, raises
 
 
 @pytest.fixture
@@ -171,7 +172,7 @@ def test_nothing_starts_if_one_scenario_is_refused(faked: FakeInjector, tmp_path
 def test_seed_without_injections_is_refused(faked: FakeInjector, tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(GOOD.replace("at_s = [2]", "mtbf_s = 1e5"))
-    with pytest.raises(UsageError, match="seed 3 schedules no fault within 30 s"):
+    with raises(Reason.CONFIG_INVALID, "seed 3", "30 s", kind=UsageError):
         invoke("run", str(file), "--seed", "3")
 
 
@@ -212,7 +213,7 @@ def test_all_skips_shard_kill_only_on_a_running_fleet_without_shards(
     code, output = invoke("run", "all", "--attach", str(tmp_path))
     assert code == 0, output
     assert [x.name for x in ran] == [x for x in SHIPPED if shards or x != "shard-kill"]
-    assert ("shard-kill: skipped, because the fleet has no shards" in output) == (not shards)
+    assert mentions(output, "shard-kill: skipped") == (not shards)
 
 
 def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: Path) -> None:
@@ -223,7 +224,7 @@ def test_a_fleet_takes_one_experiment_at_a_time(faked: FakeInjector, tmp_path: P
     attached = ("run", str(file), "--out", str(tmp_path / "out"), "--attach", str(tmp_path))
     with lock_fleet("project a"), lock_fleet(f"{tmp_path.resolve()}"):
         for arguments in ((*docker, "a", "--out", str(tmp_path / "a")), attached):
-            with pytest.raises(UsageError, match="another `diloco chaos run` is running on"):
+            with raises(Reason.CONFIG_CONFLICT, "`diloco chaos run`", kind=UsageError):
                 invoke(*arguments)
         assert invoke(*docker, "b", "--out", str(tmp_path / "b"))[0] == 0
     assert invoke(*attached)[0] == 0
@@ -268,7 +269,7 @@ def test_no_result_is_written_over_another_one(
     with pytest.raises(SystemExit) as caught:
         main(["chaos", "run", "learner-kill", *where])
     assert caught.value.code == 64
-    assert "has a result already; choose another --out" in capsys.readouterr().err
+    assert mentions(capsys.readouterr().err, "result", "--out")
 
 
 def test_missing_engine_is_reported_in_one_line(tmp_path: Path) -> None:

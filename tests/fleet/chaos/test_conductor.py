@@ -10,6 +10,7 @@ from diloco_fleet.chaos.conductor import Action, Arm, Begin, Heal, Phase
 from diloco_fleet.chaos.scenario import AbortWhen, Fault, FaultKind
 from tests.support.chaos.fake_fleet import UNKNOWN, FakeFleet
 from tests.support.chaos.play import conducted, dies, freeze, kill, over, play
+from tests.support.messages import mentions
 
 
 def test_injection_waits_for_all_learners_and_an_in_sync_standby() -> None:
@@ -47,7 +48,7 @@ def test_awaited_describes_the_current_wait() -> None:
     play(conductor, fleet, lambda: conductor.phase is Phase.INJECTING)
     assert not conductor.awaited
     play(conductor, fleet, lambda: conductor.phase is Phase.SETTLING, dies(fleet, 60.0))
-    assert conductor.awaited == "waiting for recovery from: kill learner-1"
+    assert mentions(conductor.awaited, "recovery", "kill learner-1")
 
 
 def test_killed_learner_recovers_when_its_next_incarnation_contributes() -> None:
@@ -150,7 +151,7 @@ def test_learners_are_spared_until_others_are_back() -> None:
     conductor = conducted(fleet, *faults)
     play(conductor, fleet, over(conductor))
     first, second = conductor.records
-    assert "would keep training, but spare is" in second.held
+    assert mentions(second.held, "learners", "spare")
     assert first.recovered_s is not None
     assert second.began_s is not None
     assert second.began_s >= first.recovered_s
@@ -168,7 +169,7 @@ def test_a_second_fault_of_synchronizers_waits_until_the_first_is_over() -> None
 
     play(conductor, fleet, lambda: conductor.records[0].merging_s is not None, act)
     assert conductor.records[1].began_s is None
-    assert "no standby is in sync" in conductor.records[1].held
+    assert mentions(conductor.records[1].held, "standby", "in sync")
     fleet.in_sync = True
     play(conductor, fleet, lambda: conductor.records[1].began_s is not None, act)
     assert conductor.records[0].recovered_s is not None

@@ -29,6 +29,7 @@ from tests.support.chaos.fake_engine import (
     FakeHost,
     inject,
 )
+from tests.support.messages import raises
 
 AT: dict[str, Any] = {"at_s": (1.0,)}
 CUT = Fault(
@@ -143,7 +144,7 @@ def test_a_command_that_fails_in_a_container_is_an_error(
 ) -> None:
     engine.by_service("redis").exit_code = 1
     empty = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
-    with pytest.raises(DilocoError, match=r"^FAULT_IMPOSSIBLE.*redis-cli.*redis.*what it said"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "redis-cli", "redis", "what it said"):
         inject(injector, empty, "redis")
 
 
@@ -179,9 +180,8 @@ def test_missing_container_does_not_stop_sampling(
     assert "learner-2" in fleet.names()
     assert "learner-2" not in fleet.running()
     assert fleet.restarts()["learner-2"] == 0
-    with pytest.raises(DilocoError, match="the container of learner-2 is gone") as caught:
+    with raises(Reason.TARGET_NOT_FOUND, "learner-2", "gone"):
         inject(injector, KILL, "learner-2")
-    assert caught.value.reason is Reason.TARGET_NOT_FOUND
 
 
 def test_newer_of_two_containers_gets_the_name(engine: FakeEngine) -> None:
@@ -312,7 +312,7 @@ def test_disk_full_requires_a_tmpfs_store(engine: FakeEngine, injector: DockerIn
     inject(injector, full, "synchronizer-0", 0)
     injector.heal(0)
     assert [x[0] for x in filled.executed] == ["dd", "sh", "rm"], "and it is kept full meanwhile"
-    with pytest.raises(DilocoError, match="dd in synchronizer-1: what it said"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "dd", "synchronizer-1", "what it said"):
         inject(injector, full, "synchronizer-1", 1)
     other.kill()
     injector.heal(1)

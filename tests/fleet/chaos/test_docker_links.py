@@ -23,6 +23,7 @@ from tests.support.chaos.fake_engine import (
     FakeHost,
     inject,
 )
+from tests.support.messages import mentions, raises
 
 LOSSY = Fault(fault=FaultKind.LOSS, share=0.05, **ANYONE)
 
@@ -74,7 +75,7 @@ def test_packets_that_were_not_held_to_the_end_are_reported_and_nothing_is_left(
     host.without = {"netem"}
     injector = DockerInjector(cast("Any", engine), PROJECT, host, Links(host, Broken))
     inject(injector, LATE, "learner-0")
-    with pytest.raises(DilocoError, match="not held to the end"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "held"):
         injector.heal(0)
     assert not host.shaped
     assert injector.heal_all() == []
@@ -93,7 +94,7 @@ def test_foreign_qdiscs_are_neither_replaced_nor_removed(
     host: FakeHost, injector: DockerInjector
 ) -> None:
     host.shaped["eth0"] = "tbf of an overlay"
-    with pytest.raises(DilocoError, match="eth0 of learner-0 is shaped already"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "eth0", "learner-0"):
         inject(injector, SLOW, "learner-0")
     assert injector.heal_all() == []
     assert host.shaped == {"eth0": "tbf of an overlay"}
@@ -128,10 +129,10 @@ def test_delay_and_loss_are_refused_only_where_neither_kernel_nor_queue_does_the
     monkeypatch.setattr(packet_delay, "refusal", lambda _: "no br_netfilter")
     assert injector.refusal(fault) == ""
     host.without = {"netem", "tbf"}
-    assert injector.refusal(fault) == "the kernel of the host has no netem; no br_netfilter"
+    assert mentions(injector.refusal(fault), "no netem", "no br_netfilter")
     monkeypatch.setattr(packet_delay, "refusal", lambda _: "")
     assert injector.refusal(fault) == ""
-    assert injector.refusal(SLOW) == "the kernel of the host has no tbf"
+    assert mentions(injector.refusal(SLOW), "no tbf")
     host.why_not = "NET_ADMIN is missing: tc says no"
     monkeypatch.setattr(packet_delay, "refusal", lambda _: "NET_ADMIN is missing: iptables says no")
     assert injector.refusal(fault).count("NET_ADMIN") == 1

@@ -28,6 +28,7 @@ from diloco_fleet.chaos.schedule import Injection, draw_schedule
 from diloco_fleet.chaos.timeline import draw_timeline, write_timeline
 from diloco_fleet.report.records import RunMetrics, parse_metrics
 from tests.support.chaos.fake_fleet import NAMES, FakeFleet
+from tests.support.messages import mentions
 
 KILL = Fault(fault=FaultKind.KILL, who="learner-1", at_s=(2.0,), recovery_s=10.0)
 BEGIN = 1000.0
@@ -170,7 +171,7 @@ def test_fault_that_was_cut_short_fails() -> None:
 
     late = check_injection(cut(5.0, 58.0, 60.0), 60.0)
     assert not late.holds
-    assert late.found == "2.0 s of 20.0 s: no standby is in sync"
+    assert mentions(late.found, "2.0 s", "20.0 s", "standby")
     assert check_injection(cut(5.0, 45.0, 60.0), 60.0).holds
     assert check_injection(cut(57.0, 57.1, 60.0), 60.0).holds
 

@@ -39,6 +39,7 @@ from tests.support.chaos.bench import (
 )
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.fake_cluster import PART_OF, FakeCluster, component
+from tests.support.messages import raises
 
 EMPTY = Fault(fault=FaultKind.REDIS_EMPTY, **AT)
 
@@ -280,7 +281,7 @@ def test_missing_process_in_a_pod_is_an_error(
     fake: FakeCluster, pod_injector: KubernetesInjector
 ) -> None:
     fake.answers["STOP"] = lambda _: (1, "")
-    with pytest.raises(DilocoError, match="no process diloco-learner of pod learner-1-x2"):
+    with raises(Reason.TARGET_NOT_FOUND, "diloco-learner", "learner-1-x2"):
         inject_into_pods(pod_injector, FREEZE)
     assert pod_injector.heal_all() == []
     assert not fake.marks()

@@ -24,6 +24,7 @@ from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import DRAIN, FREEZE, KILL, inject_into_pods, until
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of, serving, write_config
 from tests.support.deploy.chart import render, require_helm
+from tests.support.messages import mentions
 
 require_helm()
 
@@ -170,7 +171,7 @@ def test_a_drain_stays_in_its_cluster(both, hub, far):
 
 def test_a_missing_right_names_its_cluster(both, far):
     far.forbidden.add(("create", "pods/exec"))
-    assert "create pods/exec in namespace diloco of context dc-a" in both.refusal(KILL)
+    assert mentions(both.refusal(KILL), "create pods/exec", "diloco", "dc-a")
 
 
 def test_every_context_is_locked_and_released(hub, far, monkeypatch, tmp_path):
@@ -183,7 +184,7 @@ def test_every_context_is_locked_and_released(hub, far, monkeypatch, tmp_path):
         line += "--partition filter"
         result = CliRunner().invoke(chaos.command, line.split(), standalone_mode=False)
     assert isinstance(result.exception, UsageError)
-    assert "enforce=privileged on namespace diloco of context far" in str(result.exception)
+    assert mentions(str(result.exception), "enforce=privileged", "diloco", "far")
     for fake in (hub, far):
         assert "POST /apis/coordination.k8s.io/v1/namespaces/diloco/leases" in fake.asked
         assert not fake.objects["Lease"]
@@ -256,7 +257,7 @@ def test_a_filter_whose_container_was_killed_is_not_called_healed(both, hub):
     [status] = hub.pod("synchronizer-1")["status"]["ephemeralContainerStatuses"]
     status["state"] = {"terminated": {"exitCode": 137}}
     [problem] = both.heal_all()
-    assert "delete pod synchronizer-1 in namespace diloco of context hub" in problem
+    assert mentions(problem, "delete pod synchronizer-1", "diloco", "hub")
     hub.renew(hub.pod("synchronizer-1"))
     assert both.heal_all() == []
 

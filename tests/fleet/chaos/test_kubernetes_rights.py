@@ -39,6 +39,7 @@ from tests.support.chaos.bench import (
     until,
 )
 from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, serving, write_config
+from tests.support.messages import mentions
 
 NOT_POSSIBLE = {"slow-link", "everything"}
 
@@ -177,7 +178,7 @@ def test_next_experiment_cleans_up_after_a_killed_one(fake: FakeCluster, cluster
         assert not fake.pod("learner-0").get("frozen")
         assert fake.replicas("redis") == 1
         assert not any("unschedulable" in x["spec"] for x in fake.objects["Node"].values())
-    assert sum("left by an earlier experiment" in line for line in said) == 4
+    assert sum(mentions(line, "earlier experiment") for line in said) == 4
     assert not fake.objects["Lease"]
 
 

@@ -25,6 +25,7 @@ from diloco_fleet.chaos.network.packet_queue import (
     encode_drop,
     encode_setup,
 )
+from tests.support.messages import mentions
 
 
 def packet(number: int, *, before: bytes = b"") -> bytes:
@@ -241,8 +242,8 @@ def test_the_reason_is_named_where_it_cannot_be_done(
 
     monkeypatch.setattr(packet_delay, "PacketQueue", no_queue)
     why = packet_delay.refusal(Recording(*failing))
-    assert ("no physdev for iptables: unshare: it says no" in why) is bool(failing)
-    assert ("no queue of packets (NFQUEUE): Operation not permitted" in why) is not bool(failing)
+    assert mentions(why, "physdev", "unshare: it says no") is bool(failing)
+    assert mentions(why, "NFQUEUE", "Operation not permitted") is not bool(failing)
 
 
 def test_a_kernel_whose_bridges_pass_no_rules_is_refused(bridges: Path) -> None:

@@ -16,13 +16,14 @@ from typing import Any
 
 import pytest
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import Reason
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links, PacketDelay
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from diloco_fleet.chaos.undo import Undo
 from tests.support.chaos.bridged import PATIENCE_S, Bridged, network_of
+from tests.support.messages import raises
 
 pytestmark = pytest.mark.integration
 
@@ -264,7 +265,7 @@ def test_a_holder_that_is_killed_holds_nothing_up_and_is_noticed(
     assert rules()
     undo.heal(0)
     assert rules() == []
-    with pytest.raises(DilocoError, match="of learner-0 were not held to the end: exit code -9"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "exit code -9"):
         links.check(0)
 
 
@@ -275,7 +276,7 @@ def test_holder_that_cannot_start_reports_why_and_leaves_no_rules(
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     with monkeypatch.context() as patched:
         patched.setenv("PATH", str(tmp_path))
-        with pytest.raises(DilocoError, match="of learner-0 cannot be held: iptables: "):
+        with raises(Reason.FAULT_IMPOSSIBLE, "learner-0", "iptables"):
             links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
         undo.heal(0)
     assert rules() == []
@@ -297,7 +298,7 @@ def test_rate_limit_applies_both_ways_and_keeps_foreign_qdiscs(
         sending.join()
         # 8 Mbit/s are 1 MB/s, after a burst of 32 kB.
         assert time.monotonic() - begin > 0.4
-    with pytest.raises(DilocoError, match="eth0 of learner-0 is shaped already"):
+    with raises(Reason.FAULT_IMPOSSIBLE, "eth0", "learner-0"):
         links.disturb(1, SLOW, bridged.containers[0], lambda x: undo.add(1, x))
     undo.heal(1)
     assert "tbf" in Host().run("tc", "qdisc", "show", "dev", "v0")
@@ -315,7 +316,7 @@ def test_a_container_in_the_network_of_the_host_is_refused(links: Links, bridged
     process = subprocess.Popen(["sleep", "600"])
     try:
         mine = LinkedContainer(name="learner-9", container_id="/", pid=process.pid, ipv6=False)
-        with pytest.raises(DilocoError, match="learner-9 is in the network of the host"):
+        with raises(Reason.FAULT_IMPOSSIBLE, "learner-9", "host"):
             links.disturb(0, SLOW, mine, lambda _: None)
     finally:
         process.kill()

@@ -16,6 +16,7 @@ from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.report.records import RunMetrics, Step
 from tests.support.chaos.fake_fleet import FakeFleet, FakeInjector
+from tests.support.messages import raises
 
 
 def scenario(*faults: Fault) -> Scenario:
@@ -211,11 +212,8 @@ def test_failure_to_settle_is_recorded_in_the_result(injector: FakeInjector) -> 
 
 def test_impossible_fault_is_refused_before_the_start(injector: FakeInjector) -> None:
     lost = Fault(fault=FaultKind.LOSS, who="learner-1", share=0.1, at_s=(2.0,), duration_s=5.0)
-    with pytest.raises(
-        UsageError, match=r"^FAULT_IMPOSSIBLE.*fault loss.*loses no packets"
-    ) as caught:
+    with raises(Reason.FAULT_IMPOSSIBLE, "fault loss", "loses no packets", kind=UsageError):
         refuse_impossible(injector, scenario(lost))
-    assert caught.value.reason is Reason.FAULT_IMPOSSIBLE
     ghost = Fault(fault=FaultKind.KILL, who="learner-9", at_s=(2.0,))
     with pytest.raises(UsageError, match="no learner-9") as caught:
         refuse_impossible(injector, scenario(ghost))

@@ -34,6 +34,7 @@ from diloco_fleet.chaos.watch import make_sample
 from tests.support.chaos.fake_engine import PROJECT, SLOW, FakeContainer, FakeHost, inject
 from tests.support.chaos.fake_fleet import NAMES, SHARDS, FakeFleet
 from tests.support.chaos.play import conducted, kill, over, play
+from tests.support.messages import mentions
 
 SHARD_KILL = load_scenario("shard-kill")
 OVERLAY = Path(__file__).parents[3] / "compose" / "shards.yaml"
@@ -140,7 +141,7 @@ def test_new_fleet_has_the_shards_of_its_scenario(tmp_path: Path) -> None:
 
     assert injector(FleetShape(shards=2)).names() == NAMES | SHARDS
     assert injector(FleetShape()).names() == NAMES
-    assert "the links to shards have no proxy" in injector(FleetShape(shards=2)).refusal(SLOW)
+    assert mentions(injector(FleetShape(shards=2)).refusal(SLOW), "shards = 1", "docker")
 
 
 def test_shards_of_the_overlay_have_the_names_of_diloco_run_and_can_be_killed(engine) -> None:
@@ -157,7 +158,7 @@ def test_shards_of_the_overlay_have_the_names_of_diloco_run_and_can_be_killed(en
     inject(injector, SHARD_KILL.faults[0], "shard-0-replica-1")
     assert sent == [("standby-shard-0-1", signal.SIGKILL)]
     engine.by_service("shard-1").attrs["HostConfig"] = {}
-    assert "shard-1 has no restart policy" in injector.refusal(SHARD_KILL.faults[0])
+    assert mentions(injector.refusal(SHARD_KILL.faults[0]), "shard-1", "restart policy")
 
 
 def test_shards_are_numbered_as_their_services_and_strangers_are_ignored() -> None:

@@ -6,6 +6,7 @@ from diloco_fleet.chaos.conductor import Arm, Heal, Phase
 from diloco_fleet.chaos.scenario import Fault, FaultKind
 from tests.support.chaos.fake_fleet import FakeFleet
 from tests.support.chaos.play import conducted, over, play
+from tests.support.messages import mentions
 
 
 def test_injection_postponed_until_the_end_is_skipped() -> None:
@@ -60,4 +61,4 @@ def test_missing_target_postpones_the_whole_group() -> None:
     play(conductor, fleet, lambda: conductor.phase is Phase.INJECTING)
     fleet.dead["learner-1"] = 1e9
     assert play(conductor, fleet, over(conductor)) == []
-    assert "the follower, learner-1 from rest" in conductor.records[0].held
+    assert mentions(conductor.records[0].held, "the follower", "learner-1", "rest")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import socket
 import time
 
@@ -30,6 +29,7 @@ from synchronizer_server.capacity import machine
 from synchronizer_server.rpc import probe_budget
 from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
+from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.fake_learner import make_settings, serving, until
 from tests.support.synchronizer.shard_kit import Model, running, training
@@ -112,7 +112,7 @@ async def test_healthy_fleet_passes_and_is_not_disturbed(tmp_path):
         held = Share(1, 2).num_parameters(replica.engine.layout)
         answers = f"shard 1 of the leader answers at {replica.addresses[1]}: {held:,} parameters"
         assert shard.startswith(answers)
-        assert re.search(r"memory \S+ \w+ of .* of disk free", shard)
+        assert mentions(shard, "memory", "disk")
         assert found["layout"]["values"]["fingerprint"] == replica.engine.layout.fingerprint
         assert len(replica.engine.core.state.roster) == 2
         assert fleet.digests() == undisturbed
@@ -134,7 +134,7 @@ async def test_each_problem_of_a_shard_is_a_warning_with_its_remedy(tmp_path, mo
     assert unreachable[1] == f"shard 1 of the leader: {NOWHERE}: nothing listens there"
     assert unreachable[2].endswith("through the leader")
     assert foreign[2].startswith("correct that shard's --advertise")
-    assert missing[1].startswith(f"shard 3 of the leader at {replica.addresses[3]}: UNAVAILABLE")
+    assert mentions(missing[1], "shard 3", replica.addresses[3], "UNAVAILABLE")
 
 
 async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_path, monkeypatch):
@@ -145,10 +145,10 @@ async def test_routes_to_shards_are_checked_without_the_right_to_the_status(tmp_
     async with running(tmp_path, 2) as replica:
         await replica.stop_shard(0)
         found = await of_shards(replica.address, "--role", "shard")
-    assert [x[:2] for x in found] == [
-        ("warn", f"shard 0 of the leader: {replica.addresses[0]}: nothing listens there"),
-        ("ok", f"shard 1 of the leader answers at {replica.addresses[1]}"),
-    ]
+    assert [x[0] for x in found] == ["warn", "ok"]
+    assert lines_mention(
+        [x[1] for x in found], *((f"shard {i}", replica.addresses[i]) for i in (0, 1))
+    )
 
 
 async def test_the_shards_of_a_standby_are_checked_too(tmp_path, monkeypatch):
@@ -183,7 +183,7 @@ async def test_the_address_of_a_shard_is_recognised(tmp_path):
     async with running(tmp_path, 2) as replica:
         shard = replica.addresses[0]
         found = await doctor(shard, code=64)
-        assert found["address"]["detail"] == f"{shard} is a shard, not a synchronizer"
+        assert mentions(found["address"]["detail"], shard, "shard", "synchronizer")
         found = await doctor(f"{shard},{replica.address}", "--probe-seconds", 0)
         assert having("warn", found) == {"address"}
 

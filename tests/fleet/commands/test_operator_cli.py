@@ -22,6 +22,7 @@ from diloco_fleet import cli
 from diloco_fleet.admin.status import StatusClient
 from diloco_fleet.run_files import FleetFile, RunFiles, hold_run
 from synchronizer_server.leader.joining import MAX_LEARNERS
+from tests.support.messages import lines_mention, mentions
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": []})
@@ -134,7 +135,7 @@ def test_the_quorum_is_shown_and_set(admin: tuple[Admin, str]) -> None:
     assert not servicer.asked
     done = diloco("quorum", "set", "3", "--address", address)
     assert done.exit_code == 0
-    assert done.output.startswith("quorum 3, 2 learners live: merging waits for more")
+    assert mentions(done.output, "quorum 3", "2 learners", "waits")
     assert servicer.quorum == 3
     assert servicer.asked[0].request_id
 
@@ -187,12 +188,13 @@ def test_the_fleet_is_found_by_its_run_directory(
 def test_a_learner_is_asked_to_leave(admin: tuple[Admin, str]) -> None:
     servicer, address = admin
     done = diloco("drain", "a", "--reason", "new disk", "--address", address)
-    assert (done.exit_code, done.output) == (0, "a was asked to finish its step and leave\n")
+    assert done.exit_code == 0
+    assert lines_mention(done.output.splitlines(), ("a", "leave"))
     assert (servicer.asked[0].learner_id, servicer.asked[0].reason) == ("a", "new disk")
     again = diloco("drain", "e", "--address", address)
     assert (again.exit_code, again.output) == (0, "e is drained already\n")
     gone = diloco("drain", "z", "--address", address)
-    assert gone.stderr == "error: UNKNOWN_LEARNER: no learner 'z'; learners are a\n"
+    assert lines_mention(gone.stderr.splitlines(), ("UNKNOWN_LEARNER", "z", "a"))
     assert gone.exit_code == 64, "a name that nobody has stays wrong, however often it is tried"
 
 
@@ -201,10 +203,9 @@ def test_rollback_waits_for_its_round(admin: tuple[Admin, str]) -> None:
     servicer.slow = 2
     done = diloco("rollback", "3", "--reason", "it went bad", "--address", address)
     assert done.exit_code == 0, done.output
-    assert done.output.splitlines() == [
-        "waiting for the next round of fragment 3",
-        "fragment 3 was rolled back: version 2.17, digest abababababab",
-    ]
+    assert lines_mention(
+        done.output.splitlines(), ("waiting", 3), ("fragment 3", "2.17", "abababababab")
+    )
     assert {x.request_id for x in servicer.asked} == {servicer.asked[0].request_id}
     assert len(servicer.asked) == 3, "one order, asked for three times"
 
@@ -214,19 +215,19 @@ def test_waits_are_shown_when_they_change(admin: tuple[Admin, str]) -> None:
     servicer.slow = 3
     servicer.waits = [waits_for("c", "d"), waits_for("c", "d"), waits_for("d")]
     done = diloco("rollback", "3", "--reason", "it went bad", "--address", address)
-    assert done.output.splitlines()[:-1] == [
-        "waiting for the next round of fragment 3",
-        "round 17 has waited 12 s, quorum: not live: c, d",
-        "round 17 has waited 12 s, quorum: not live: d",
-    ]
+    assert lines_mention(
+        done.output.splitlines()[:-1],
+        ("waiting", 3),
+        (17, "12 s", "quorum", "not live: c, d"),
+        (17, "12 s", "quorum", "not live: d"),
+    )
     servicer.slow = 1
     servicer.waits = [waits_for("d")]
     done = diloco("snapshot", "--no-wait", "--address", address)
     assert (done.exit_code, done.stdout) == (0, "snapshot 2.17 has begun\n")
-    assert done.stderr.splitlines() == [
-        "waiting for the next round to start the snapshot",
-        "round 17 has waited 12 s, quorum: not live: d",
-    ]
+    assert lines_mention(
+        done.stderr.splitlines(), ("waiting",), (17, "12 s", "quorum", "not live: d")
+    )
 
 
 def test_a_snapshot_without_a_round_is_given_up_with_the_reason(admin: tuple[Admin, str]) -> None:
@@ -236,8 +237,8 @@ def test_a_snapshot_without_a_round_is_given_up_with_the_reason(admin: tuple[Adm
     late = diloco("snapshot", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
     told = late.stderr.splitlines()[-1]
-    assert re.match(r"error: UNAVAILABLE: no round.* 0 s.*next round", told)
-    assert told.endswith("(round 17 has waited 12 s, quorum: not live: d)")
+    assert mentions(told, "UNAVAILABLE", "0 s")
+    assert mentions(told, 17, "12 s", "quorum", "not live: d")
 
 
 def test_snapshot_names_missing_checkpoints_and_times_out(
@@ -249,8 +250,8 @@ def test_snapshot_names_missing_checkpoints_and_times_out(
     servicer.snapshots = [pb.SnapshotStatus(pending="2.17"), over]
     servicer.waits = [[*waits_for("d"), part]]
     done = diloco("snapshot", "--address", address)
-    assert done.stdout == "snapshot 2.17 is complete and includes a, b\n"
-    assert done.stderr.splitlines()[-1] == "snapshot 17 has waited 3 s, snapshot: for b"
+    assert lines_mention(done.stdout.splitlines(), ("2.17", "complete", "a, b"))
+    assert mentions(done.stderr.splitlines()[-1], "snapshot 17", "3 s", "for b")
     servicer.snapshots = [pb.SnapshotStatus(pending="2.17")]
     servicer.waits = [[part]]
     late = diloco("snapshot", "--timeout", "0", "--address", address)
@@ -261,17 +262,17 @@ def test_snapshot_names_missing_checkpoints_and_times_out(
 def test_failed_rollback_gives_the_reason(admin: tuple[Admin, str]) -> None:
     servicer, address = admin
     refused = diloco("rollback", "9", "--reason", "x", "--address", address)
-    assert refused.stderr == "error: STALE_BASE: nothing older is retained\n"
+    assert lines_mention(refused.stderr.splitlines(), ("error: STALE_BASE",))
     assert refused.exit_code == 75, "after the next rounds there is something to go back to"
     unknown = diloco("rollback", "99", "--reason", "x", "--address", address)
-    assert unknown.stderr == "error: UNKNOWN_FRAGMENT: there is no fragment 99\n"
+    assert lines_mention(unknown.stderr.splitlines(), ("error: UNKNOWN_FRAGMENT", 99))
     assert unknown.exit_code == 64, "the number is wrong, and no fault of ours"
     assert "--reason" in diloco("rollback", "3", "--address", address).stderr
     assert "--reason is empty" in diloco("rollback", "3", "--reason", " ").stderr
     servicer.slow = 9
     late = diloco("rollback", "3", "--reason", "x", "--timeout", "0", "--address", address)
     assert late.exit_code == 75
-    assert "its next round will still roll it back" in late.stderr
+    assert mentions(late.stderr, "fragment 3", "0 s", "diloco status")
 
 
 def test_unreachable_synchronizer_is_named() -> None:

@@ -13,6 +13,7 @@ from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from tests.fleet.commands.test_operator_cli import Admin, diloco, refuse, served
+from tests.support.messages import mentions
 
 
 class Standby(Admin):
@@ -42,14 +43,14 @@ def test_promote_previews_the_loss_before_promoting() -> None:
         shown = diloco("promote", "--lost-hub", "--address", address)
         assert shown.exit_code == EXIT_USAGE, "there is no terminal to confirm in"
         assert [x.preview for x in standby.asked] == [True]
-        assert re.search(r"step 17.*term 2.*lacks.*NOT in sync", shown.output)
+        assert mentions(shown.output, "step 17", "term 2", "lacks", "NOT in sync")
         assert "42 s ago" in shown.output
         assert "dc-a-0 7, dc-b-0 12,345" in shown.output
         assert re.search(r"every round.*after.*step 17", shown.output)
         standby.slow = 1
         done = diloco("promote", "--lost-hub", "--yes", "--address", address)
     assert done.exit_code == 0, done.output
-    assert "leads in term 1000123 from global step 17." in done.output
+    assert mentions(done.output, "leads", "term 1000123", "step 17")
     asked = [x for x in standby.asked if not x.preview]
     assert all(x.lost_hub for x in asked)
     assert len({x.request_id for x in asked}) == 1, "asked again, it is the same request"

@@ -27,6 +27,7 @@ from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store import DiskStore
 from tests.support.fleet.view import wait_for
+from tests.support.messages import mentions
 from tests.support.synchronizer.redis_server import free_port, running_redis
 
 pytestmark = [pytest.mark.redis, pytest.mark.integration]
@@ -199,7 +200,7 @@ def test_learners_merge_on_under_a_promoted_standby_and_the_hub_follows_when_it_
     assert "--yes" in refusal(world.promote("--lost-hub"))
     promoted = world.promote("--lost-hub", "--yes")
     assert promoted.exit_code == 0, (promoted.output, promoted.exception)
-    assert "if the hub is only partitioned, every round that it merges" in promoted.output
+    assert mentions(promoted.output, "partitioned", "discarded")
     assert "learner-1" in promoted.output
     cut = far.status()
     assert cut.claim.term >= TERM_GAP

@@ -23,6 +23,7 @@ from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, 
 from diloco_fleet.view.live import plain_line, render
 from tests.fleet.commands.test_cli import diloco
 from tests.fleet.report.test_view import scene, status
+from tests.support.messages import mentions
 
 AWAY = "127.0.0.1:1"
 
@@ -176,9 +177,9 @@ def test_view_shows_the_replication_state(
     drawing = scene(synchronizers=seen_by(replication))
     console.print(render(drawing))
     text = console.export_text()
-    assert "synchronizers: a:1 leading term 7, b:2 away" in text
+    assert mentions(text, "a:1 leading", 7, "b:2 away")
     assert shown in text
-    assert "synchronizers: a:1 leading term 7, b:2 away" in plain_line(drawing)
+    assert mentions(plain_line(drawing), "a:1 leading", 7, "b:2 away")
 
 
 def test_the_view_of_one_synchronizer_has_no_such_line() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-import re
 import runpy
 import shutil
 from dataclasses import asdict, replace
@@ -21,6 +20,7 @@ from diloco_fleet.replay.preparing import setup_for
 from diloco_fleet.replay.script import script_of
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
+from tests.support.messages import mentions
 
 SIMULATE = "simulate --duration 9s --num-learners 2"
 SMALL = "--batch-size 1 --sequence-length 8"
@@ -53,7 +53,7 @@ def records(tmp_path, monkeypatch):
 
 def test_a_simulated_fleet_is_trained():
     text = said(f"replay fleet.tape --data text.txt {SMALL} --until 99")
-    assert re.search(r"99 is beyond.*steps to train.*evaluation loss", text, re.DOTALL)
+    assert mentions(text, 99, "beyond", "evaluation loss")
 
 
 def test_the_example_of_the_documentation_runs(capsys):
@@ -85,12 +85,12 @@ def test_a_tape_without_the_end_of_its_run_is_not_taken_for_all_of_it(records):
         write("real.tape", records + more)
         for command in ("tape verify", "replay"):
             text = CliRunner().invoke(diloco, f"{command} real.tape").output
-            assert ("without the end of the run" in text) is is_open
+            assert mentions(text, "without the end") is is_open
 
 
 def test_files_that_are_not_one_whole_tape_get_advice_that_fits():
     shutil.copy("fleet.tape", "copy.tape")
-    assert "copy.tape and fleet.tape are copies" in refused("tape stats .")
+    assert mentions(refused("tape stats ."), "copy.tape", "fleet.tape", "copies")
     assert "give a run directory" in refused("tape verify text.txt")
     Path("copy.tape").write_bytes(Path("fleet.tape").read_bytes()[:-1])
     assert "simulate it again" in refused("replay copy.tape")
@@ -125,7 +125,7 @@ def test_invalid_tape_path_is_refused_before_the_simulation(records, monkeypatch
     write("real.tape", records)
     assert "a real run" in refused("simulate --tape real.tape")
     assert "names the file" in refused("simulate --tape full")
-    assert "nowhere is not a writable folder" in refused("simulate --tape nowhere/x.tape")
+    assert mentions(refused("simulate --tape nowhere/x.tape"), "nowhere", "writable")
 
 
 def test_a_link_without_its_unit_is_pointed_out():

@@ -19,6 +19,7 @@ from diloco_fleet.run_files import RunFiles
 from synchronizer_server.cli import cli as synchronizer_cli
 from synchronizer_server.settings import ServerSettings
 from tests.fleet.local.test_plan import parsed, settled
+from tests.support.messages import raises
 
 PATH = {"PATH": os.environ["PATH"]}
 
@@ -91,9 +92,8 @@ def test_key_and_password_are_for_this_user_alone_and_in_no_command(tmp_path: Pa
 
 
 def test_without_a_redis_and_a_redis_server_the_remedy_is_named(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"apt install redis-server.* or give --redis") as caught:
+    with raises(Reason.CONFIG_INVALID, "apt install redis-server", "--redis", kind=UsageError):
         planned(tmp_path, {"PATH": str(tmp_path)})
-    assert caught.value.reason is Reason.CONFIG_INVALID
 
 
 def test_a_redis_that_is_given_is_used_and_none_is_started(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from learner_client.train.corpus import INDEXED, PACKED, open_corpus, read_info
 from learner_client.train.data import batch_of
 from synchronizer_server.cli import SECTIONS
 from synchronizer_server.server import read_key
+from tests.support.messages import mentions
 
 
 @pytest.fixture
@@ -101,7 +102,7 @@ def test_output_names_what_was_read_and_skipped_also_for_a_kept_corpus(tmp_path:
         assert f"data: read {folder}/a.jsonl as JSON: 204 tokens" in output
         assert f"data: read {other} as text: 6 tokens" in output
         assert f"data: skipped {folder}/README.md: documentation" in output
-        assert f"warning: skipped 1 bad record: line 2 of {folder}/a.jsonl has null" in output
+        assert mentions(output, "warning", "1 bad record", "line 2", folder / "a.jsonl", "null")
 
 
 def test_a_users_command_keeps_its_data_length_and_gets_no_corpus(tmp_path: Path) -> None:
@@ -196,7 +197,7 @@ def test_weights_are_read_from_a_file(tmp_path: Path, text: Path, weights: str) 
     (other := tmp_path / "other.txt").write_text("More words. " * 200)
     (config := tmp_path / "a.toml").write_text(f"[fleet]\ndata_weights = {weights}\n")
     result = prepare(tmp_path / "run", f"--config={config}", "--data", str(text), str(other))
-    assert f"25.00% of the samples come from {other}" in result.output
+    assert mentions(result.output, "25.00%", other)
 
 
 @pytest.mark.parametrize("form", ["{} = 1", "[{}]", "x = {{ {} = 1 }}"])

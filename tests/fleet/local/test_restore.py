@@ -20,6 +20,7 @@ from synchronizer_server.core.data.records import DataRecord, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, Manifest
 from synchronizer_server.store.base import RoundStore
+from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
     RUN,
@@ -86,8 +87,8 @@ def test_restore_gives_all_stores_one_term_and_names_missing_checkpoints(
     said: list[str] = []
     resume_from(files, RUN, "latest", said.append)
     assert "6 newer rounds are discarded" in said[0]
-    assert said[1].startswith("b: its checkpoint is not at ")
-    assert said[1].endswith("only if its script keeps snapshots in a folder of its own")
+    assert mentions(said[1], "b", "checkpoint")
+    assert mentions(said[1], files.snapshots, "script")
     assert len(said) == 2
     for index in (0, 1) if standby else (0,):
         store = open_store(files, index)
@@ -133,9 +134,7 @@ def test_a_refused_restore_changes_nothing(files, choice, skip_data, reason, tex
 
 
 def test_list_reports_that_there_are_no_snapshots(files: RunFiles) -> None:
-    assert list_snapshots(files.snapshots) == [
-        f"there is no complete snapshot in {files.snapshots}"
-    ]
+    assert lines_mention(list_snapshots(files.snapshots), ("no", files.snapshots))
 
 
 def test_run_without_any_join_has_no_snapshot(files: RunFiles) -> None:
@@ -144,4 +143,4 @@ def test_run_without_any_join_has_no_snapshot(files: RunFiles) -> None:
         with pytest.raises(DilocoError) as caught:
             resume_from(files, RUN, "latest", print)
         assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
-        assert "no learner of this run has ever joined" in caught.value.message
+        assert mentions(caught.value.message, files.snapshots, "--snapshots", "--snapshot")

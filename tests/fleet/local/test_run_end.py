@@ -13,6 +13,7 @@ from diloco_fleet.commands import run as run_module
 from diloco_fleet.run_files import RunFiles
 from diloco_fleet.view.screen import LineScreen
 from tests.fleet.commands.test_cli import diloco
+from tests.support.messages import mentions
 
 
 @pytest.fixture(autouse=True)
@@ -106,7 +107,7 @@ def test_resume_of_a_complete_run_starts_nothing_and_makes_a_missing_report(
     for _ in range(2):
         result = diloco("run", "--resume", "--name", "amber")
         assert (result.exit_code, result.stderr) == (0, "")
-        assert "already complete at global step 8" in result.output
+        assert mentions(result.output, "already complete", 8)
         files.report.touch()
     assert made == [files.root], "only where it was missing"
     assert not files.store.exists()

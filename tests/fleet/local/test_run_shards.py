@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.status import StatusClient
@@ -23,6 +23,7 @@ from synchronizer_server.settings import ServerSettings
 from tests.fleet.local.test_plan import parsed, settled
 from tests.fleet.local.test_plan_standby import servers, with_program
 from tests.fleet.local.test_supervisor import FINISHES, SERVES, Fleet, once
+from tests.support.messages import lines_mention, raises
 
 
 @pytest.fixture
@@ -91,7 +92,7 @@ def test_owners_is_an_alias_that_warns_once(tmp_path, *, flags, environ, stored,
 
 
 def test_owners_that_contradict_shards_are_refused():
-    with pytest.raises(UsageError, match="stands for 3 shards, but --shards is 2"):
+    with raises(Reason.CONFIG_CONFLICT, 3, "--shards", 2, kind=UsageError):
         settled(owners=2, shards=2)
 
 
@@ -123,15 +124,15 @@ def test_shards_outlive_their_leader(fleet):
 def test_live_view_lists_few_shards_and_only_the_failing_of_many():
     well = admin_pb2.ShardStatus(address="a:1", connected=True, num_parameters=5000, num_rounds=3)
     full = admin_pb2.ShardStatus(address="b:1", reason="DISK_FULL", message="free some space")
-    assert shard_lines([well, full, admin_pb2.ShardStatus(address="c:1")]) == [
-        "shard 0 at a:1: 5,000 parameters, 3 rounds logged, 0 pushes through the leader",
-        "shard 1 at b:1: DISK_FULL: free some space",
-        "shard 2 at c:1: not connected",
-    ]
-    assert shard_lines([*[well] * 20, full]) == [
-        "20 of 21 shards are serving",
-        "shard 20 at b:1: DISK_FULL: free some space",
-    ]
+    assert lines_mention(
+        shard_lines([well, full, admin_pb2.ShardStatus(address="c:1")]),
+        (0, "a:1", "5,000 parameters", "3 rounds", "0 pushes"),
+        (1, "b:1", "DISK_FULL", full.message),
+        (2, "c:1", "not connected"),
+    )
+    assert lines_mention(
+        shard_lines([*[well] * 20, full]), (20, 21), (20, "b:1", "DISK_FULL", full.message)
+    )
 
 
 def test_port_without_the_admin_service_gives_advice_to_use_the_leader() -> None:

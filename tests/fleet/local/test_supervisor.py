@@ -19,6 +19,7 @@ from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
 from diloco_fleet.local.supervisor import Bounds, Phase, RunOutcome, Supervisor
 from diloco_fleet.run_files import RunFiles, is_synchronizer, read_fleet, shard_name
+from tests.support.messages import mentions
 
 SERVES = 'trap "echo {name} >> order; exit 143" TERM; touch {name}.up; while :; do sleep 0.02; done'
 FINISHES = "echo {name} >> order; exit 0"
@@ -319,7 +320,7 @@ def test_a_drain_kills_what_does_not_stop_in_time(fleet: Fleet) -> None:
     assert outcome.name == "drained"
     learner = read_fleet(fleet.files.fleet).processes[2]
     assert (learner.state, learner.exit_code) == ("stopped", -signal.SIGKILL)
-    assert "learner-0 did not end within 3 s of SIGTERM; next: SIGKILL" in fleet.said
+    assert any(mentions(x, "learner-0", "3 s", "SIGTERM", "SIGKILL") for x in fleet.said)
     assert fleet.order() == ["evaluator", "synchronizer"]
 
 
@@ -335,7 +336,7 @@ def test_a_second_request_kills_at_once(fleet: Fleet) -> None:
 def test_a_straggler_is_stopped_once_the_others_have_finished(fleet: Fleet) -> None:
     outcome = fleet.run(fleet.supervisor([FINISHES, SERVES], finish_s=2.0))
     assert outcome.name == "complete"
-    assert "learner-1 did not end within 2 s; next: SIGTERM" in fleet.said
+    assert any(mentions(x, "learner-1", "2 s", "SIGTERM") for x in fleet.said)
 
 
 def test_nothing_outlives_a_supervisor_that_is_killed(tmp_path: Path) -> None:

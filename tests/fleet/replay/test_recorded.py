@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from decoupled_diloco.codecs import AUTO_CODECS
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
@@ -45,6 +45,7 @@ from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
+from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 
 
@@ -248,7 +249,7 @@ def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, 
         for entry in (x for each in records for x in each.trace.trace.entries):
             if entry.HasField("begin"):
                 entry.begin.ClearField("donor_trace")
-        with pytest.raises(DilocoError, match=r"the trace of c .* ends at local step"):
+        with raises(Reason.NOT_REPLAYABLE, "trace of c", "local step"):
             script_of(records)
 
 
@@ -329,7 +330,7 @@ def test_unreplayable_tape_is_refused_with_the_reason(recorded, records, tmp_pat
         setup_for(recorded[0], script_of(records), {}, (), tmp_path)
     with pytest.raises(DilocoError, match=r"before round 7 .* --until 5"):
         script_of(x for x in records if x.round.global_step != 6)
-    with pytest.raises(DilocoError, match=r"the trace of . .* ends at local step 3"):
+    with raises(Reason.NOT_REPLAYABLE, "trace", "local step 3"):
         script_of(x for x in records if x.trace.trace.local_step <= 3)
     item = round_of(records, 6).round.contributions[0]
     item.base_step += 4
@@ -344,7 +345,7 @@ def test_decisions_match_in_virtual_time_and_a_changed_core_diverges(records, mo
     assert replay_decisions(records).num_rounds == script_of(records).global_step > 20
     with pytest.raises(DilocoError, match="--tape full"):
         replay_decisions(x for x in records if not x.HasField("input"))
-    with pytest.raises(DilocoError, match="input 9 of term 1 is missing"):
+    with raises(Reason.NOT_REPLAYABLE, "input 9", "term 1"):
         replay_decisions(x for x in records if x.input.number != 9)
     monkeypatch.setattr(Pace, "grace_s", lambda _: 0.0)
     with pytest.raises(DilocoError, match="REPLAY_DIVERGED"):

@@ -17,6 +17,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.synthetic import SyntheticTape
+from tests.support.messages import mentions
 
 LIFE = Incarnation(1, 1)
 
@@ -85,7 +86,7 @@ def test_synthetic_tape_trains_the_same_in_one_process_and_in_many(tmp_path):
 
 def test_tape_commands_show_verify_and_summarize_a_synthetic_tape(tmp_path):
     path = write_tape(tmp_path / "x.tape", ("a", 5))
-    assert "begins with the inner state of a at its step 5" in output_of("tape", "show", path)
+    assert mentions(output_of("tape", "show", path), "inner state of a", "step 5")
     lines = output_of(
         "tape", "show", path, "--json", "--kind", "round", "--learner", "b", "--until", 8
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from itertools import islice
 
 import numpy as np
@@ -21,6 +22,7 @@ from learner_client import (
     save_training_state,
 )
 from tests.support.learner.learner_kit import NAME, alone, descend, flat, make_model, make_settings
+from tests.support.messages import log_lines, mentions
 
 FILE = f"{NAME}.safetensors"
 
@@ -195,7 +197,7 @@ def test_an_object_that_cannot_be_saved_costs_no_other_state(tmp_path, caplog):
     stateful = {"bad": Holder({"x": object()}), "good": Holder({"x": np.arange(3)})}
     with started(tmp_path, stateful=stateful) as (_, step):
         step()
-    assert "CHECKPOINT_FAILED: the state of 'bad' is not saved" in caplog.text
+    assert mentions(caplog.text, "CHECKPOINT_FAILED", "bad")
     with started(tmp_path, stateful={"bad": Holder(), "good": (good := Holder())}) as (learner, _):
         assert (learner.local_step, good.state["x"].tolist()) == (1, [0, 1, 2])
 
@@ -213,7 +215,7 @@ def test_an_unusable_checkpoint_changes_nothing(tmp_path, caplog, reason):
     with started(tmp_path, model) as (learner, _):
         assert learner.local_step == 0
     assert torch.equal(flat(model), before)
-    assert f"the checkpoint is not used: {reason}" in caplog.text
+    assert log_lines(caplog, logging.WARNING, "checkpoint", reason)
 
 
 @pytest.mark.parametrize(("num_own_steps", "expected"), [(1, 2), (3, 3)])

@@ -18,6 +18,7 @@ from learner_client.errors import DilocoError, Reason
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, make_model, make_settings, train
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 
@@ -132,7 +133,7 @@ async def test_without_a_checkpoint_the_data_follows_the_local_step(tmp_path, ca
             assert next(batches) == 3 * again.learner.local_step, "a step takes three batches"
     assert "pass start=0" in caplog.text
     assert "a: FRESH_STATE" in caplog.text
-    assert "has no checkpoint of this learner" in caplog.text
+    assert mentions(caplog.text, "no checkpoint")
 
 
 async def test_a_script_that_restores_by_itself_is_left_alone(tmp_path, caplog):

@@ -6,12 +6,14 @@ import pytest
 import torch
 from torch import nn, optim
 
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.wire import inner_state_limit
 from decoupled_diloco.settings import RunSettings
 from learner_client import ModuleParameters, OptimizerState, UsageError
 from learner_client.model.inner_state import decode_state, encode_state
 from tests.support.learner.learner_kit import alone, descend, flat, make_model
+from tests.support.messages import raises
 
 KINDS = [x for x in vars(optim).values() if isinstance(x, type) and x is not optim.Optimizer]
 
@@ -168,5 +170,5 @@ def test_an_optimizer_that_would_never_run_the_hook_is_refused():
             self.param_groups, self.state = [{"params": list(parameters)}], {}
 
     model = make_model()
-    with pytest.raises(UsageError, match=r"runs no step hooks.*learner\.step"):
+    with raises(Reason.CONFIG_CONFLICT, "hooks", "learner.step", kind=UsageError):
         alone(model, Hookless(model.parameters()))

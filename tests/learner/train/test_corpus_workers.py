@@ -13,13 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.processes import descendants
 from learner_client.train.corpus import write_corpus
 from learner_client.train.sources.reading import Reading
 from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer
 from learner_client.train.tokens import parts, worker_process, workers
 from learner_client.train.tokens.plan import CorpusOptions, plan_corpus
+from tests.support.messages import raises
 
 pytestmark = pytest.mark.integration
 
@@ -112,7 +113,7 @@ def test_finished_parts_outlast_the_death_of_a_worker(stuck_tasks, tmp_path):
                 os.kill(process, signal.SIGKILL)
 
     killed = []
-    with pytest.raises(DilocoError, match=r"UNAVAILABLE: the process that read .*\.txt died"):
+    with raises(Reason.UNAVAILABLE, "died"):
         workers.run_tasks(stuck_tasks, READING, tmp_path, kill_once_stuck)
     assert finished() == [False, True, True]
 

@@ -13,6 +13,7 @@ from decoupled_diloco.security.identity import Role
 from learner_client.config.settings import LearnerSettings
 from learner_client.train import tls_pool
 from learner_client.train.identity import identified
+from tests.support.messages import raises
 from tests.support.tls_files import Authority
 
 
@@ -105,9 +106,8 @@ def test_learners_that_are_started_alike_share_the_certificates_of_a_pool(tmp_pa
     assert starts().learner_id == "a-1"
     # The certificate is replaced while its learner keeps the lock.
     pool(tmp_path, 2)
-    with pytest.raises(UsageError, match="all of its 2 certificates are taken") as caught:
+    with raises(Reason.CONFIG_INVALID, "2 certificates", kind=UsageError):
         starts()
-    assert caught.value.reason is Reason.CONFIG_INVALID
     ends(1)
     assert starts().learner_id == "a-1"
     assert kept.read_text() == "a-0\n"

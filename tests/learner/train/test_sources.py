@@ -26,6 +26,7 @@ from learner_client.train.sources import records
 from learner_client.train.sources.listing import list_sources
 from learner_client.train.sources.summary import load_summary
 from learner_client.train.tokenizer import ByteTokenizer
+from tests.support.messages import mentions, raises
 
 TEXTS = ['One, "quoted".', "Zwei\nZeilen: é 🦊", "Three [3] {x}"]
 CORPUS = ("\n\n".join(TEXTS) + "\n\n\n\n").encode()
@@ -452,7 +453,7 @@ def test_a_saved_dataset_needs_its_training_splits(folder):
 @pytest.mark.parametrize("pattern", ["", "/t*.jsonl"])
 def test_held_out_data_without_a_validation_split_is_refused(folder, read, pattern):
     path = folder(dict.fromkeys(("train.jsonl", "test.jsonl", "unsupervised.jsonl"), LINES))
-    with pytest.raises(UsageError, match=r"has no validation split.*such as .*/test\.jsonl"):
+    with raises(Reason.DATA_EMPTY, "validation", "test.jsonl", kind=UsageError):
         read(path, held_out_data=[path + pattern])
 
 
@@ -465,7 +466,7 @@ def test_a_test_split_that_a_shell_names_gets_a_warning(folder, read, tmp_path):
 
 def test_a_weighted_source_without_one_sequence_is_refused(folder, read, tmp_path):
     path = folder({"a.jsonl": LINES, "b.txt": b"b"})
-    with pytest.raises(UsageError, match="source 2 of the corpus has 0 sequences"):
+    with raises(Reason.DATA_EMPTY, "source 2", "0 sequences", kind=UsageError):
         read(f"{path}/a.jsonl", f"{path}/b.txt", data_weights=[7, 3])
     assert not (tmp_path / "out").exists()
 
@@ -554,7 +555,7 @@ def test_the_width_of_ordinary_ids_is_evident(folder, read, dtype, vocab_size):
 def test_a_long_run_of_zeros_gets_a_warning(tmp_path, folder, read):
     ids = np.random.RandomState(0).randint(50_000, size=600).astype("<u2")
     read(folder({"a.bin": ids.tobytes() + bytes(40_000)}))
-    assert "a.bin has 16,384 or more zeros" in load_summary(tmp_path / "out").warnings[0]
+    assert mentions(load_summary(tmp_path / "out").warnings[0], "a.bin", "16,384", "zeros")
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])

@@ -14,6 +14,7 @@ import tokenizers
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.tokenizer import ByteTokenizer, HFTokenizer, build_tokenizer
+from tests.support.messages import raises
 
 IS_COMPILED = hasattr(tokenizers.Tokenizer, "compile")
 """Whether the library has the interface of its version 1.0."""
@@ -123,7 +124,7 @@ def test_end_of_text_follows_each_whole_document(tmp_path, companion, content, e
 def test_a_shard_of_another_tokenizer_is_refused(tmp_path, tokenizer_file):
     np.array([1, 401] * 20, "<u2").tofile(tmp_path / "a.bin")
     tokenizer = HFTokenizer(tokenizer_file)
-    with pytest.raises(UsageError, match="id 401, outside 0 to 400; give the --tokenizer"):
+    with raises(Reason.DATA_BINARY, 401, 0, 400, "--tokenizer", kind=UsageError):
         write_corpus([str(tmp_path / "a.bin")], tmp_path / "out", tokenizer, sequence_length=2)
 
 

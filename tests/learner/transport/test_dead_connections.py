@@ -9,12 +9,13 @@ import time
 import grpc.aio
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc import channel
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
 from diloco_fleet.chaos.network.proxy import CutKind, Proxies
 from learner_client.transport import GrpcTransport
+from tests.support.messages import raises
 
 pytestmark = pytest.mark.asyncio
 
@@ -74,7 +75,7 @@ async def seconds_to_notice_a_black_hole():
         await anext(updates)
         link.cut(CutKind.BLACKHOLE)
         began = time.monotonic()
-        with pytest.raises(DilocoError, match="did not answer a keepalive ping") as caught:
+        with raises(Reason.UNAVAILABLE, "keepalive") as caught:
             await asyncio.wait_for(anext(reports), 40)
         seconds = time.monotonic() - began
         assert caught.value.reason is Reason.UNAVAILABLE

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import Reason
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.envelope import Durability
 from synchronizer_server.store.logs import at_once
+from tests.support.messages import raises
 from tests.support.synchronizer.store_scenario import RUN
 
 
@@ -74,7 +75,7 @@ def open_disk(
 
 
 def refused(store: DiskStore, reason: Reason, file: Path) -> None:
-    with pytest.raises(DilocoError, match="restore it from a backup") as caught:
+    with raises(reason, "backup") as caught:
         store.load()
     assert caught.value.reason is reason
     assert str(file) in caught.value.message

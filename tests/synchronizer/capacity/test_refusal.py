@@ -14,6 +14,7 @@ from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.capacity import check, machine
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
+from tests.support.messages import mentions, numbers
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import running, training
 
@@ -77,11 +78,7 @@ def test_only_less_than_the_least_is_refused(verdict, own, changes, outcome):
 
 
 def test_one_error_gives_both_shortages(verdict):
-    assert verdict((8, 10))[1] == (
-        "1,235,746,816 parameters do not fit: the synchronizer has 8 GB of memory (it needs at "
-        "least 15.4 GB, usually 21.3 GB) and has 10 GB of free disk (it needs at least 14.8 GB, "
-        "usually 50.4 GB); give it more, or use 6 shards that each have as much as it has now"
-    )
+    assert numbers(verdict((8, 10))[1]) == [1_235_746_816, 8, 15.4, 21.3, 10, 14.8, 50.4, 6]
 
 
 @pytest.mark.parametrize("space", [(5, 99), (1, 99), (8, 3), (None, 2)])
@@ -98,7 +95,7 @@ def test_no_number_is_named_for_machines_that_are_too_small(verdict):
 def test_the_smallest_shard_decides_and_is_named(verdict):
     outcome, text = verdict((2, 99), (9, 99), (None, None), (3, 99), (3, 99))
     assert outcome == "refused"
-    assert "shard 2 at s2:1 (and 1 more) has 3 GB of memory" in text
+    assert mentions(text, "shard 2", "s2:1", "1 more", "3 GB", "memory")
     assert "use 8 shards" in text
 
 

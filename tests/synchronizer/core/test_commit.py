@@ -6,6 +6,7 @@ import pytest
 
 from synchronizer_server.core import effects as ef
 from tests.support.core.script import ACTIONS, Script, only, settings
+from tests.support.messages import mentions
 
 # -- commit -----------------------------------------------------------------------------------
 
@@ -52,7 +53,7 @@ def test_a_failed_persist_is_retried_and_nothing_is_published_in_between():
     s.merged(7)
     for _ in range(3):
         effects = s.persist_failed(7, retry_after_s=1.0)
-        assert "round 7: persist: writing to the store failed; retrying" in s.details()
+        assert mentions(s.details(), "round 7: persist", "failed")
         s.heard("a", "b", "c")
         effects += s.advance(0.99)
         assert not only(effects, ef.PublishRound | ef.PersistRound)  # type: ignore[arg-type]

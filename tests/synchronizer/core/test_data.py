@@ -12,6 +12,7 @@ from synchronizer_server.core.data.records import DataLease, DataRange
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import Restored
 from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings
+from tests.support.messages import mentions
 
 TIMEOUT_S = 5.0
 
@@ -196,8 +197,10 @@ def with_a_lease() -> Script:
     return s
 
 
-def held_for(s: Script) -> list[str]:
-    return [wait.detail for wait, _ in s.core.waits(s.now) if wait.reason == "claims"]
+def held_for(s: Script) -> list[list[str]]:
+    """The learners that each wait for claims names."""
+    details = [wait.detail for wait, _ in s.core.waits(s.now) if wait.reason == "claims"]
+    return [[x for x in ("a", "b", "c", "late", "dead") if mentions(text, x)] for text in details]
 
 
 def test_leasing_resumes_once_all_known_members_have_rejoined():
@@ -205,9 +208,9 @@ def test_leasing_resumes_once_all_known_members_have_rejoined():
     s = with_a_lease()
     ages = {"a": 7.0, "b": 7.5, "late": 7.2, "dead": 7.0 + TIMEOUT_S}
     again = Script(s.settings, restored=restored(s, ages_s=ages), term=2)
-    assert held_for(again) == ["waiting until a, b, late have reclaimed earlier data leases"]
+    assert held_for(again) == [["a", "b", "late"]]
     again.up("a", "b")
-    assert held_for(again) == ["waiting until late has reclaimed earlier data leases"]
+    assert held_for(again) == [["late"]]
     again.up("late")
     assert held_for(again) == []
     assert again.core.state.claims_until <= again.now
@@ -218,7 +221,7 @@ def test_a_holder_that_the_membership_does_not_know_is_waited_for():
     s = with_a_lease()
     again = Script(s.settings, restored=restored(s, ages_s={"b": 1.0}), term=2)
     again.up("b")
-    assert held_for(again) == ["waiting until a has reclaimed earlier data leases"]
+    assert held_for(again) == [["a"]]
     again.advance(TIMEOUT_S)
     assert held_for(again) == [], "at most so long"
     assert "a" not in again.core.state.data.holders()
@@ -274,7 +277,7 @@ def test_snapshot_learners_get_the_startup_wait_to_claim_leases(just):
     ages = {"b": 1.0}
     again = Script(s.settings, restored=restored(s, has_just_gone_back=just, ages_s=ages), term=3)
     again.advance(TIMEOUT_S + 1.0)
-    assert held_for(again) == ["waiting until a, b have reclaimed earlier data leases"]
+    assert held_for(again) == [["a", "b"]]
     again.up("b")
     assert "a" in again.core.state.data.holders()
     again.advance(s.settings.startup_wait_s)

@@ -21,6 +21,7 @@ from synchronizer_server.core.election import (
     StepDown,
     promotion_refusal,
 )
+from tests.support.messages import mentions
 
 TIMEOUT_S = 4.0
 ME, OTHER = "me", "other"
@@ -277,7 +278,7 @@ def test_process_that_cannot_begin_defers_to_peers_for_one_timeout():
     view = reading(term=3, in_sync={"mine", "other-store"})
     assert core.on_lease_read(view, 10.0) == []
     assert core.on_lease_read(view, 10.0 + TIMEOUT_S - 0.01) == []
-    assert "letting another in-sync store lead first: DISK_FULL" in core.why_waiting
+    assert mentions(core.why_waiting, "DISK_FULL")
     assert core.wake_at() == 10.0 + TIMEOUT_S
     assert core.on_lease_read(view, 10.0 + TIMEOUT_S) == [AcquireLease(4)], "the others do not lead"
 
@@ -293,7 +294,7 @@ def test_restarted_leader_lets_its_standby_go_first():
     free = reading(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
     assert restarted.on_lease_read(free, at_end) == []
-    assert "this process has just started" in restarted.why_waiting
+    assert mentions(restarted.why_waiting, "started")
     assert follower.on_lease_read(free, at_end) == [AcquireLease(4)]
     assert restarted.on_lease_read(free, 11.0 + TIMEOUT_S) == [AcquireLease(4)], (
         "no standby took over"

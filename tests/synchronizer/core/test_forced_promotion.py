@@ -22,6 +22,7 @@ from synchronizer_server.core.election import (
     StepDown,
     promotion_refusal,
 )
+from tests.support.messages import mentions
 
 TIMEOUT_S = 4.0
 ME, HUB = "me", "hub"
@@ -216,7 +217,7 @@ def test_store_in_sync_before_a_promotion_asks_peers_instead_of_acquiring():
     core = make()
     core.on_claim(Holder(term=FORCED, leader_id="promoted"))
     assert core.on_lease_read(reading(term=2, in_sync={"mine"}), 1.0) == [AskPeers()]
-    assert "began by a forced promotion" in core.why_waiting
+    assert mentions(core.why_waiting, FORCED, "forced promotion")
     leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
     core.on_peers([Peer(position=(FORCED, 12), leads=leads)], 2.0)
     assert core.leader == leads

@@ -12,6 +12,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges
 from synchronizer_server.core.data.leases import MAX_UNTRAINED_LEASES, DataLeases
 from synchronizer_server.core.data.records import DataLease, DataRange, DataRecord
+from tests.support.messages import mentions
 
 FIRST = Incarnation(1, 1)
 NUM_MERGED = 10_000
@@ -50,7 +51,7 @@ def test_one_of_many_leases_of_others_is_found() -> None:
     for start in (0, 5, 9, 495, 989, 999):
         claim = DataLease(lease_id=7, where=DataRange(0, start, start + 1))
         why = data_leases.why_lost("late", FIRST, None, [claim], may_claim=True)
-        assert why == "another learner has a part of lease 7", start
+        assert mentions(why, "another learner", "lease 7"), start
 
 
 @given(

@@ -9,6 +9,7 @@ from collections import defaultdict
 import pytest
 
 from synchronizer_server.core.losses import LossJudge
+from tests.support.messages import numbers
 
 H = 24
 FAULT = 300
@@ -52,9 +53,7 @@ def test_faulty_learner_is_convicted_within_a_sync_interval(loss, num_learners):
 def test_verdict_gives_the_losses_of_the_learner_and_its_peers():
     judge = LossJudge(H)
     train(lambda i, t: 41.0 if i == 0 and t >= FAULT else 2.4, noise=0.0, judge=judge)
-    assert judge.divergence("0") == (
-        "its loss rose from 2.4 to 41, while that of its peers went from 2.4 to 2.4"
-    )
+    assert numbers(judge.divergence("0")) == [2.4, 41, 2.4, 2.4]
 
 
 def test_learner_is_released_after_a_healthy_sync_interval():

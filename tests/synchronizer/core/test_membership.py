@@ -11,6 +11,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings
+from tests.support.messages import mentions
 
 
 def state_of(s: Script, name: str) -> str:
@@ -376,7 +377,7 @@ def test_restart_resumes_from_persisted_state_and_fences_old_incarnations():
     assert s.core.state.lineage.vector() == old.core.state.lineage.vector()
     s.feed(ev.Tick())
     assert s.core.state.rounds[0].global_step == 7
-    assert "not live: a (disconnected), b (disconnected), c (disconnected)" in s.details()
+    assert mentions(s.details(), *(f"{x} (disconnected)" for x in "abc"))
     s.lives = dict(old.lives)
     assert answers(s.push("a", t=7, term=1)) == ["a refused STALE_TERM"]
     assert [e.incarnation for e in only(s.up("a"), ef.Fence)] == [old.lives["a"]]

@@ -14,6 +14,7 @@ from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
+from tests.support.messages import mentions
 
 NAMES = ("a", "b", "c")
 
@@ -203,7 +204,7 @@ def test_snapshot_without_any_checkpoint_fails_in_the_replay_of_an_old_tape():
     effects = s.leave("a") + s.leave("b") + s.leave("c")
     (end,) = only(effects, ef.EndSnapshot)
     assert end.global_step == cut
-    assert "no learner is in it" in end.failure
+    assert mentions(end.failure, "no learner", "a", "b", "c")
     assert only(effects, ef.KeepSnapshot) == []
 
 

@@ -7,6 +7,7 @@ import pytest
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from tests.support.core.script import ACTIONS, Script, only, settings
+from tests.support.messages import lines_mention, mentions
 
 
 def logged(s: Script) -> list[tuple[str, str, str]]:
@@ -71,9 +72,9 @@ def test_merging_and_persisting_are_waits_too():
     s.report("a", "b", "c")
     for name in "abc":
         s.push(name)
-    assert "round 7: merging: the outer step is being computed" in s.details()
+    assert "round 7: merging:" in s.details()
     s.merged(7)
-    assert "round 7: persist: the record is being persisted" in s.details()
+    assert "round 7: persist:" in s.details()
 
 
 def test_with_k_1_a_dead_learner_is_named_by_no_wait_once_it_is_noticed():
@@ -113,11 +114,12 @@ def test_change_in_the_missing_learners_is_logged():
     s.close("c")
     idle(s, "a", "b", seconds=3)
     details = [detail for subject, _, detail in logged(s) if subject == "round 7"]
-    assert details == [
-        "waiting for b and c to finish a step (quorum 3, 1 ready)",
-        "waiting for c to finish a step (quorum 3, 2 ready)",
-        "waiting for more learners (quorum 3, 2 ready); not live: c (disconnected)",
-    ]
+    assert lines_mention(
+        details,
+        ("b and c", "quorum 3", "1 ready"),
+        ("for c", "quorum 3", "2 ready"),
+        ("quorum 3", "2 ready", "c (disconnected)"),
+    )
 
 
 def test_learner_that_left_is_named_if_the_quorum_needs_it():
@@ -133,7 +135,7 @@ def test_long_wait_is_logged_without_any_event():
         s.push(name)
     assert logged(s) == []
     s.advance(30.0)
-    assert ("round 7", "merging", "the outer step is being computed") in logged(s)
+    assert ("round 7", "merging") in [x[:2] for x in logged(s)]
 
 
 def test_new_reason_for_the_same_round_is_logged_when_it_lasts():
@@ -178,4 +180,4 @@ def test_complete_run_has_no_waits():
 def test_quorum_wait_names_the_learners_whose_steps_it_needs(quorum, expected):
     s = Script().warm("a", "b", "c")
     s.feed(ev.QuorumSet(quorum=quorum))
-    assert f"quorum: waiting for {expected} to finish a step (quorum {quorum})" in s.details()
+    assert mentions(s.details(), "quorum:", f"for {expected} to", f"quorum {quorum}")

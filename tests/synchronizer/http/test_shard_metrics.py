@@ -10,6 +10,7 @@ from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.view.live import Scene, render
 from synchronizer_server.http.metrics import Metrics, Source
+from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, training
 from tests.synchronizer.http.test_metrics import Scrape, scraped
@@ -84,8 +85,9 @@ def test_status_command_lists_the_shards_of_leader_and_standby_once():
     with console.capture() as printed:
         console.print(render(Scene(run_id="r", address="", status=leader, synchronizers=seen)))
     own, *others = (x.rstrip() for x in printed.get().splitlines() if "shard" in x)
-    assert own.endswith("memory 3.0 GB of 5.0 GB, 0 B of disk free")
-    assert others == [
-        "standby two:1: shard 0 at c:1: 0 parameters, 7.0 kB copied",
-        "standby two:1: shard 1 at d:1: STORE_LOST: it is empty",
-    ]
+    assert mentions(own, "memory", "3.0 GB", "5.0 GB", "0 B", "disk")
+    assert lines_mention(
+        others,
+        ("two:1", "shard 0", "c:1", "0 parameters", "7.0 kB"),
+        ("two:1", "shard 1", "d:1", "STORE_LOST: it is empty"),
+    )

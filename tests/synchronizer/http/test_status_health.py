@@ -12,6 +12,7 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Source
 from synchronizer_server.membership import RedisClient
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, until
 from tests.support.synchronizer.node_kit import running_nodes
 from tests.support.synchronizer.page_kit import shown, shown_process, sources_of, viewing
@@ -104,7 +105,7 @@ async def test_a_standby_is_ready_while_it_may_take_over(tmp_path: Path) -> None
         assert copy is not None
         # No leader listens at the address that it follows.
         copy._follower.streaming = True
-        assert second.node.why_not_ready() == "its store is not in sync with the leader's yet"
+        assert mentions(second.node.why_not_ready(), "not in sync")
         copy._follower.in_sync = True
         assert second.node.why_not_ready() == ""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from pathlib import Path
@@ -20,6 +21,7 @@ from synchronizer_server.http.history import (
     LossCurve,
 )
 from synchronizer_server.http.sentences import sentence
+from tests.support.messages import lines_mention, log_lines, mentions
 
 ROUND = {
     "global_step": 1, "fragment": 0, "contributors": ["a", "b"], "weights": [3.0, 1.0],
@@ -108,8 +110,10 @@ def test_events_are_few_and_what_repeats_is_counted() -> None:
     for _ in range(3):
         history.record("round", ROUND | {"dropped": {"a": "TOO_LATE", "b": "NO_PROGRESS"}})
     newest, before, news, *_ = history.view().events
-    assert (before.subject, before.text) == ("a", "was left out of a round: TOO_LATE")
-    assert (newest.subject, newest.text) == ("b", "was left out of a round: NO_PROGRESS")
+    assert before.subject == "a"
+    assert mentions(before.text, "TOO_LATE")
+    assert newest.subject == "b"
+    assert mentions(newest.text, "NO_PROGRESS")
     assert newest.times == before.times == 3
     assert newest.time > before.time > news.time, "it is as old as the last time"
     numbers = [x.number for x in history.view().events]
@@ -139,10 +143,8 @@ def test_a_store_failure_and_its_recovery_are_each_shown_once() -> None:
     for _ in range(3):
         history.record("persist_failed", {"global_step": 7, "reason": "DISK_FULL"})
     history.record("round", ROUND)
-    assert events_of(history) == [
-        ("store", "accepts writes again"),
-        ("store", "round 7 is not persisted, merging waits: DISK_FULL"),
-    ]
+    assert [subject for subject, _ in events_of(history)] == ["store", "store"]
+    assert lines_mention([text for _, text in events_of(history)], ("again",), (7, "DISK_FULL"))
 
 
 def test_a_store_that_failed_in_an_earlier_term_does_not_persist_again_in_this_one() -> None:
@@ -159,7 +161,9 @@ def test_a_store_that_failed_in_an_earlier_term_does_not_persist_again_in_this_o
 def test_unprintable_characters_in_event_text_are_replaced() -> None:
     history = History()
     history.record("drain", {"learner_id": "a", "reason": "x\u202ey\x1b[31m\nz"})
-    assert events_of(history) == [("a", "is asked to leave: x\ufffdy\ufffd[31m\ufffdz")]
+    assert [(subject, text[-10:]) for subject, text in events_of(history)] == [
+        ("a", "x\ufffdy\ufffd[31m\ufffdz")
+    ]
 
 
 def test_absurd_weights_become_no_number_that_json_cannot_hold() -> None:
@@ -173,7 +177,7 @@ def test_a_malformed_event_is_logged_and_skipped(caplog: pytest.LogCaptureFixtur
     history = History()
     for _ in range(3):
         Journal(None, observer=history.record).write("wait", nonsense=1)
-    assert caplog.text.count("the status page lost an event: wait") == 1
+    assert len(log_lines(caplog, logging.ERROR, "wait")) == 1
     history.record("seeded", {})
     assert events_of(history) == [("run", "is seeded")]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import zlib
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from synchronizer_server.http.history import History
 from synchronizer_server.http.listener import StatusPage
 from synchronizer_server.http.metrics import Exposition, Source
 from synchronizer_server.service.switchboard import Switchboard
+from tests.support.messages import log_lines, mentions
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
 from tests.support.synchronizer.page_kit import (
     METRICS_TYPE,
@@ -70,8 +72,8 @@ async def test_it_shows_what_an_rpc_answers(tmp_path: Path) -> None:
     assert facts["store"]["bytes_free"] > 0
     told = [(x["subject"], x["text"]) for x in facts["events"]]
     assert ("run", "is seeded") in told
-    assert told.index(("run", "is seeded")) < told.index(
-        ("synchronizer", "term 1 begins at global step 0")
+    assert told.index(("run", "is seeded")) < next(
+        i for i, (_, x) in enumerate(told) if mentions(x, "term 1", "step 0")
     ), "the newest first"
 
 
@@ -288,7 +290,7 @@ async def test_a_page_failure_is_logged_once_and_recovers(
             assert await viewer.get("status.json") == (500, "see the synchronizer's log")
         async with viewer.ask("events") as answer:
             assert [x async for x in messages(answer)] == [], "the stream ends"
-        assert caplog.text.count("the status page failed to answer a request") == 1
+        assert len(log_lines(caplog, logging.ERROR, "status page")) == 1
         board.follower_status = good
         assert (await viewer.facts())["status"]["role"] == ""
 

@@ -14,6 +14,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -126,7 +127,7 @@ async def test_spike_names_the_fault_before_it_and_is_resolved():
         await a.send_report(warning=pb.LearnerWarning(reason="FRESH_STATE", message="no peer"))
         await train(4.4)
         spike = (await fleet.status()).warnings[-1]
-        assert "from 2.6 to 4.4 after a reported FRESH_STATE at global step 1" in spike.message
+        assert mentions(spike.message, 2.6, 4.4, "FRESH_STATE", "step 1")
         assert f'diloco_loss_spike_info{{message="{spike.message}"}} 1.0' in metrics_of(fleet)
         assert 'diloco_warnings_total{reason="FRESH_STATE"} 1.0' in metrics_of(fleet)
         await train(2.6)

@@ -12,6 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import Membership, MembershipState, MemoryMembership
 from synchronizer_server.membership.redis_client import MAX_TERM
+from tests.support.messages import raises
 from tests.support.synchronizer.lease_stores import (
     LeaseStoreFixture,
     claim_of,
@@ -327,11 +328,8 @@ async def test_a_write_of_a_stale_term_is_refused_with_the_reason(
     await membership.heartbeat({"a": ONE}, 1)
     await take(lease_store.lease(), claim_of(lease_store, 5))
     before = await state_of(membership)
-    with pytest.raises(
-        DilocoError, match=r"term 4.*term 5 has already begun.*term 4 is over"
-    ) as caught:
+    with raises(Reason.STALE_TERM, "term 4", "term 5"):
         await write(membership, 4)
-    assert caught.value.reason is Reason.STALE_TERM
     assert await state_of(membership) == before
     lease_store.run_out()
     with pytest.raises(DilocoError):  # the lease ran out, the term did not

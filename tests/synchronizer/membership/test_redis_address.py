@@ -12,6 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from synchronizer_server.membership import RedisClient, RedisFiles
 from synchronizer_server.membership.redis_address import parse_redis_address
 from synchronizer_server.settings import ServerSettings
+from tests.support.messages import raises
 from tests.support.synchronizer.lease_stores import process_at
 from tests.support.synchronizer.redis_server import running_redis
 
@@ -93,7 +94,7 @@ async def test_a_dns_outage_costs_one_lookup_and_leaves_no_unretrieved_error(tmp
                 answer(lookups.pop())
                 return await reading
 
-            with pytest.raises(DilocoError, match=r"redis\.test cannot be resolved: .*Temporary"):
+            with raises(Reason.MEMBERSHIP_UNAVAILABLE, "redis.test", "Temporary"):
                 await read_with(lambda lookup: lookup.set_exception(outage))
             found = [(0, 0, 0, "", (ip, 0)) for ip in ("127.0.0.2", "127.0.0.1")]
             assert (await read_with(lambda lookup: lookup.set_result(found))).term == 0

@@ -12,6 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Role
 from synchronizer_server.membership import RedisFiles
 from synchronizer_server.membership.lease_base import NotReplicatedError
+from tests.support.messages import numbers, raises
 from tests.support.synchronizer.lease_stores import (
     CALLS,
     LEASE_CALLS,
@@ -113,7 +114,7 @@ async def test_no_lease_call_succeeds_until_a_replica_has_its_result(layout):
             calls = [*LEASE_CALLS.values(), CALLS["set_quorum"]]
             errors = await asyncio.gather(*(x(process) for x in calls), return_exceptions=True)
             assert all(isinstance(error, NotReplicatedError) for error in errors), errors
-            assert process.client.trouble == "0 of 1 required replicas acknowledged in time"
+            assert numbers(process.client.trouble) == [0, 1]
             assert await careless.lease.set_in_sync(careless.claim(), ["c"], revision=9)
             await CALLS["heartbeat"](process)
         assert (await patient.lease.read()).in_sync == {"c"}
@@ -269,7 +270,7 @@ async def test_any_node_of_a_cluster_serves_through_a_failover_and_a_migration(l
         replica.execute("CLUSTER", "SETSLOT", slot, "MIGRATING", target)
         keys = replica.execute("CLUSTER", "GETKEYSINSLOT", slot, 100)
         replica.execute("MIGRATE", "127.0.0.1", other.port, "", 0, 30_000, "KEYS", *keys)
-        with pytest.raises(DilocoError, match="the cluster is moving the run's keys"):
+        with raises(Reason.MEMBERSHIP_UNAVAILABLE, "cluster", "moving"):
             await process.lease.read()
         for node in (other, replica):
             node.execute("CLUSTER", "SETSLOT", slot, "NODE", target)

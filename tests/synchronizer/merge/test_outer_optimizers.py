@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.config.loading import load_settings
-from decoupled_diloco.errors import UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
@@ -20,6 +20,7 @@ from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
 from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.replication.messages import run_message
+from tests.support.messages import raises
 from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
 
 SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
@@ -104,7 +105,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
 
 
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
-    with pytest.raises(UsageError, match="one of nesterov, sgd, heloco"):
+    with raises(Reason.CONFIG_INVALID, "nesterov, sgd, heloco", kind=UsageError):
         RunSettings(outer_optimizer="adam")
 
 
@@ -130,5 +131,5 @@ def test_defaults_of_an_optimizer_yield_to_given_and_stored_values():
     assert load({}) == (0.001, 0.9)
     assert load({"outer_momentum": 0.5}, outer_learning_rate=0.02) == (0.02, 0.5)
     assert load({}, outer_optimizer="heloco") == (0.4, 0.7)
-    with pytest.raises(UsageError, match=r"outer_learning_rate is 0.4, and cgad .* such as 0.001"):
+    with raises(Reason.CONFIG_CONFLICT, "outer_learning_rate", 0.4, "cgad", 0.001, kind=UsageError):
         load({"outer_learning_rate": 0.4})

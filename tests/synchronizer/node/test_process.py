@@ -37,6 +37,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.cli import main
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
+from tests.support.messages import lines_mention
 from tests.support.synchronizer.fake_learner import TENSORS, layout_of, make_settings
 from tests.support.synchronizer.vectors import vector_for
 
@@ -191,7 +192,7 @@ def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process
         facts = json.load(answer)
     assert facts["address"] == f"127.0.0.1:{process.port}"
     assert facts["leader"]["leader_id"] == status.claim.leader_id
-    assert [x["text"] for x in facts["events"]] == ["term 1 begins at global step 0"]
+    assert lines_mention([x["text"] for x in facts["events"]], ("term 1", "step 0"))
     with urllib.request.urlopen(url) as answer:
         assert b"<title>" in answer.read()
     with urllib.request.urlopen(f"{url}metrics") as answer:

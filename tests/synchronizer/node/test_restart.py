@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Committer
 from synchronizer_server.membership import MembershipState, MemoryMembership
 from synchronizer_server.store import DiskStore, MemoryStore
+from tests.support.messages import log_lines
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import (
     DROPPED,
@@ -249,7 +251,7 @@ async def test_without_membership_the_quorum_comes_from_the_record_then_the_sett
     monkeypatch.setattr(MemoryMembership, "read_back", away)
     async with serving(store=store, settings=make_settings(quorum=2)) as second:
         assert (await second.status()).quorum == (3 if operator_set else 2)
-    assert "using the members and quorum of the last round record" in caplog.text
+    assert log_lines(caplog, logging.WARNING, "quorum", Reason.MEMBERSHIP_UNAVAILABLE)
 
 
 @pytest.mark.parametrize("layout", [None, {}, {"tensors": [{}], "fingerprint": "x"}])

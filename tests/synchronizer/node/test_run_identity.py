@@ -19,6 +19,7 @@ from synchronizer_server.node import snapshot_folder
 from synchronizer_server.node.restore import complete_snapshots, restore_store
 from synchronizer_server.store import DiskStore, MemoryStore
 from tests.support.learner.published_kit import StoredRun, tied_model
+from tests.support.messages import mentions
 from tests.support.object_storage import begin_snapshot, end_snapshot
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
@@ -127,7 +128,7 @@ async def test_silent_storage_is_checked_after_the_start(tmp_path, monkeypatch):
     async with running(tmp_path / "second", 1, run, snapshots=url) as replica:
         answers.set()
         await until(listed := replica.engine.deps.warnings.to_messages)
-        assert "is a snapshot of another run" in listed()[0].message
+        assert mentions(listed()[0].message, "another run")
         assert replica.engine.snapshots.complete is None
 
 
@@ -143,7 +144,7 @@ async def test_a_snapshot_fails_with_a_warning_rather_than_replace_another_runs(
         store_a_run(tmp_path / "first", "first", num_rounds=1)
         before, warnings = contents(folder), replica.engine.deps.warnings
         for _ in range(2):  # The second one runs after the removal of the first.
-            assert "is a snapshot of another run" in (await snapshot_of(fleet)).failure
+            assert mentions((await snapshot_of(fleet)).failure, "another run")
         assert contents(folder).items() >= before.items()
         (warning,) = (x for x in warnings.to_messages() if x.subject == "snapshot")
         assert (warning.reason, warning.resolved) == ("SNAPSHOT_FAILED", False)

@@ -34,6 +34,7 @@ from synchronizer_server.store.envelope import (
     encode_record,
     encode_run,
 )
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import FakeLearner, refusal, serving
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -305,5 +306,5 @@ async def test_a_standby_is_upgraded_before_a_leader_that_writes_a_later_format(
         error = await standby.follow_once(address)
     standby.runner.close()
     assert error.reason is Reason.PROTOCOL_MISMATCH
-    assert "upgrade the standby first, the leader last" in error.message
+    assert mentions(error.message, "standby first", "leader last")
     assert standby.follower.record is None

@@ -24,6 +24,7 @@ from synchronizer_server.replication.messages import (
 )
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
+from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -342,11 +343,8 @@ def test_settings_that_differ_are_named() -> None:
     check_settings(run.settings_json, SETTINGS, ours())
     assert description_from(run.description_json) == DESCRIPTION
     other = make_settings(num_fragments=3, quorum=2, overlap=1)
-    with pytest.raises(
-        DilocoError, match="overlap is 1 here and 2 at the leader; quorum"
-    ) as caught:
+    with raises(Reason.CONFIG_CONFLICT, "overlap", 1, 2, "quorum"):
         check_settings(run.settings_json, other, ours())
-    assert caught.value.reason is Reason.CONFIG_CONFLICT
 
 
 def test_settings_of_another_release_are_named() -> None:

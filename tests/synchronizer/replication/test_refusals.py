@@ -15,6 +15,7 @@ from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.replication.leader import MAX_STANDBYS
 from synchronizer_server.replication.messages import run_message
 from synchronizer_server.store import MemoryStore
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import make_settings, until
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -188,7 +189,7 @@ async def test_leader_below_the_highest_seen_term_is_not_followed() -> None:
 async def test_two_leaders_of_one_term_are_not_followed() -> None:
     error = await refused_by_standby(run(claim_of(3)), highest=claim_of(3, "leader-2"))
     assert error.reason is Reason.BAD_CLAIM
-    assert "leader-1 and leader-2 both claim term 3" in error.message
+    assert mentions(error.message, "leader-1", "leader-2", "term 3")
 
 
 async def test_standby_that_knows_only_the_term_follows_its_leader() -> None:
@@ -225,7 +226,7 @@ async def test_settings_that_differ_are_refused_and_named() -> None:
         error = await standby.follow_once(led.address)
     standby.runner.close()
     assert error.reason is Reason.CONFIG_CONFLICT
-    assert "outer_momentum is 0.5 here and 0.0 at the leader" in error.message
+    assert mentions(error.message, "outer_momentum", 0.5, 0.0)
     assert standby.store.load() is None
 
 

@@ -33,6 +33,7 @@ from synchronizer_server.rpc.access import PUBLIC, RULES
 from synchronizer_server.rpc.guard import Guard, Identify
 from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
+from tests.support.messages import mentions
 from tests.support.synchronizer.access_kit import CallDetails, as_, by_agent, once, read, seeded
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
@@ -189,7 +190,7 @@ async def test_method_missing_from_the_table_is_denied() -> None:
     channel = open_channel(f"127.0.0.1:{port}", "operator/ada")
     error = await refusal(channel.unary_unary("/decoupled_diloco.v1.New/Method")(b""))
     assert error.reason is Reason.PERMISSION_DENIED
-    assert "which is for no role" in error.message
+    assert mentions(error.message, "Method", "no role")
     await channel.close()
     await server.stop(0)
 
@@ -330,7 +331,7 @@ async def test_learner_address_is_logged_when_it_changes(
     guard, join = guard_of(by_agent), "/decoupled_diloco.v1.SynchronizerService/Join"
     for host in ("10.0.0.1", "10.0.0.1", "10.6.6.6"):
         await guard._admit("Join", RULES[join], Calling(host), lasts=False)
-    assert "Join by learner/b at ipv4:10.6.6.6, before from ipv4:10.0.0.1" in caplog.text
+    assert mentions(caplog.text, "Join", "learner/b", "ipv4:10.6.6.6", "ipv4:10.0.0.1")
     assert caplog.text.count("learner/b") == 2
 
 

@@ -27,6 +27,7 @@ from synchronizer_server.rpc.guard import FULL_BYTES, Guard
 from synchronizer_server.rpc.limits import Outflow, PeerBounds, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.settings import ServerSettings
+from tests.support.messages import mentions
 from tests.support.synchronizer.access_kit import (
     CallDetails,
     as_,
@@ -364,7 +365,7 @@ async def test_repeated_refusal_is_logged_once_a_minute_and_always_counted(
     assert record.getMessage() == "SetQuorum of learner/a at ipv4:10.0.0.1: PERMISSION_DENIED: no"
     now[0] += refusals_module.SAME_S
     refusals.refused("SetQuorum", error(), "learner/a at ipv4:10.0.0.1")
-    assert caplog.records[-1].getMessage().endswith("no (99 more since the last such line)")
+    assert mentions(caplog.records[-1].getMessage(), "PERMISSION_DENIED", "99 more")
 
 
 async def test_a_crowd_that_is_refused_fills_neither_log_nor_memory(

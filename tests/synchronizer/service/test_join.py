@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import pytest
 
@@ -14,6 +15,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.heartbeats import beat
 from synchronizer_server.membership.memory import MemoryMembership
+from tests.support.messages import log_lines
 from tests.support.synchronizer.fake_learner import (
     REFUSED,
     TENSORS,
@@ -204,8 +206,8 @@ async def test_membership_failure_does_not_block_joins(
         assert again.incarnation.number == 2
         leave = pb.LeaveRequest(learner_id="a", incarnation=again.incarnation)
         await fleet.stub.Leave(leave)
-        assert "a joins, but could not be recorded in the membership" in caplog.text
-        assert "could not mark the run as seeded in the membership" in caplog.text
+        assert log_lines(caplog, logging.WARNING, "a joins", "membership")
+        assert log_lines(caplog, logging.WARNING, "seeded", Reason.MEMBERSHIP_UNAVAILABLE)
 
 
 @pytest.mark.parametrize("heartbeats", ["before", "after"])

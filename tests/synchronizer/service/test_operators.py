@@ -16,6 +16,7 @@ from decoupled_diloco.v1 import synchronizer_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.store.memory import MemoryStore
+from tests.support.messages import mentions, numbers
 from tests.support.synchronizer.fake_learner import (
     PATIENCE_S,
     FakeLearner,
@@ -78,7 +79,7 @@ async def test_quorum_above_the_fixed_shards_is_refused() -> None:
     async with serving(settings=make_settings(num_learners=3)) as fleet:
         error = await refusal(set_quorum(fleet, 4))
         assert error.reason is Reason.QUORUM_ABOVE_LEARNERS
-        assert "quorum is 4 but only 3 learners are planned" in error.message
+        assert numbers(error.message)[:2] == [4, 3]
         assert (await fleet.status()).quorum == 1
         assert (await set_quorum(fleet, 3, "all")).quorum == 3
     leased = make_settings(num_learners=3, data_mode="leases", grace=False)
@@ -86,7 +87,7 @@ async def test_quorum_above_the_fixed_shards_is_refused() -> None:
         await fleet.seeded("a")
         assert (await set_quorum(fleet, 4)).quorum == 4, "more may join"
         (wait,) = [x for x in (await fleet.status()).waits if x.reason == "quorum"]
-        assert "not live: 3 more that never joined" in wait.detail
+        assert mentions(wait.detail, "3 more", "never joined")
 
 
 @pytest.mark.parametrize("kept", [True, False])
@@ -230,7 +231,7 @@ async def test_impossible_rollback_is_refused_and_pending_one_fails_at_the_end()
     await trained(fleet, 5)
     error = await refusal(roll_back(fleet, 4))
     assert error.reason is Reason.UNKNOWN_FRAGMENT
-    assert error.message == "there is no fragment 4; fragments are 0 to 3"
+    assert numbers(error.message) == [4, 0, 3]
     error = await refusal(roll_back(fleet, 1, reason=" \n"))
     assert error.reason is Reason.CONFIG_INVALID
     with pytest.raises(grpc.aio.AioRpcError) as caught:

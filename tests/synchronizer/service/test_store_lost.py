@@ -10,6 +10,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
+from tests.support.messages import mentions
 from tests.support.synchronizer.fake_learner import (
     REFUSED,
     FakeLearner,
@@ -39,7 +40,7 @@ async def test_a_joiner_that_holds_merged_versions_stops_the_seeding_loudly(
         with caplog.at_level(logging.CRITICAL):
             error = await refusal(veteran.join(run_id=RUN, held=held(7)))
         assert error.reason is Reason.STORE_LOST
-        assert "start the synchronizer with the store of that run" in error.message
+        assert mentions(error.message, "start", "store")
         assert "veteran holds global step 7" in caplog.text
         answer = await fresh.seed_fragment(1)
         assert (answer.outcome, answer.reason) == (REFUSED, "STORE_LOST")

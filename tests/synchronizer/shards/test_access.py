@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.security.credentials import PLAINTEXT
@@ -26,6 +26,7 @@ from tests.support.fuzz.calls import OK, exchange
 from tests.support.fuzz.leader import errors_logged
 from tests.support.fuzz.mutate import Mutator
 from tests.support.fuzz.sequences import METHODS
+from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
     REFUSED,
@@ -175,7 +176,7 @@ async def test_owner_of_release_0_1_0_is_told_to_wait():
 async def test_synchronizer_that_is_listed_as_a_shard_says_so():
     async with serving() as fleet:
         shards = Shards([fleet.address], settings_for(), "any", PLAINTEXT, open_channel)
-        with pytest.raises(DilocoError, match=r"shard 0 at .* is a synchronizer"):
+        with raises(Reason.CONFIG_CONFLICT, "shard 0", fleet.address, "synchronizer"):
             await shards.connect().__aenter__()
 
 

@@ -6,11 +6,12 @@ import time
 
 import pytest
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel, parse_address
 from decoupled_diloco.security.credentials import PLAINTEXT
 from synchronizer_server.shards import links
 from synchronizer_server.shards.group import Shards
+from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import PATIENCE_S, until
 from tests.support.synchronizer.shard_kit import Replica, settings_for
 
@@ -73,5 +74,5 @@ async def test_stall_of_the_synchronizer_does_not_lose_a_shard(tmp_path):
 async def test_handshake_that_never_ends_is_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr(links, "_CONNECT_S", 0.2)
     async with behind_a_gate(tmp_path) as (shards, _):
-        with pytest.raises(DilocoError, match=r"shard 0 at .* no answer for 0\.2 s"):
+        with raises(Reason.UNAVAILABLE, "shard 0", "0.2 s"):
             await shards.connect().__aenter__()

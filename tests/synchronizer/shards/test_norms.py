@@ -2,12 +2,13 @@
 
 import pytest
 
-from decoupled_diloco.errors import UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity.check import check_capacity
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
+from tests.support.messages import raises
 
 
 @pytest.mark.parametrize(
@@ -21,6 +22,6 @@ def test_too_many_rows_are_refused_and_each_remedy_works(tmp_path, remedy):
         shards = [ShardView(x, f"shard-{x}:1") for x in range(num_shards)]
         check_capacity(ServerSettings(store=tmp_path), shards, layout_in(run, tensors), run)
 
-    with pytest.raises(UsageError, match=r"needs 600,000 norms.* use more fragments"):
+    with raises(Reason.CONFIG_CONFLICT, "600,000", "more fragments", kind=UsageError):
         check()
     check(**remedy)

@@ -13,6 +13,7 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.session import Session
 from synchronizer_server.store.disk import DiskStore
+from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
@@ -93,7 +94,7 @@ async def test_snapshot_stands_alone_and_restores_to_any_number_of_shards(tmp_pa
     shutil.rmtree(store / "shards")
     with pytest.raises(UsageError, match=r"^RUN_NOT_FOUND.*shard 0\b"):
         exported(store)
-    with pytest.raises(UsageError, match=r"lies in 3 shards.*restore a snapshot"):
+    with raises(Reason.CONFIG_CONFLICT, "3 shards", "restore a snapshot", kind=UsageError):
         await resumed(store, 2, 0)
     await resumed(tmp_path / "plain", 1, NUM_FRAGMENTS + 1)
     assert exported(store / "snapshots" / "1.4") == exported(tmp_path / "plain")
@@ -171,5 +172,5 @@ async def test_shard_that_is_named_twice_is_refused_with_the_remedy(tmp_path, ca
 
 
 async def test_malformed_shard_addresses_are_named_in_the_error():
-    with pytest.raises(UsageError, match=r"shard_addresses is 'a:1 b:2'; .* separated by commas"):
+    with raises(Reason.CONFIG_INVALID, "shard_addresses", "a:1 b:2", "commas", kind=UsageError):
         ServerSettings(shard_addresses="a:1 b:2")

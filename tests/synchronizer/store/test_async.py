@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import Reason
+from tests.support.messages import log_lines
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk, refused
 from tests.support.synchronizer.store_scenario import assert_holds, begin, rounds
 
@@ -36,7 +37,7 @@ def test_async_falls_back_over_torn_rounds_and_names_them(
     with caplog.at_level(logging.WARNING):
         assert_holds(store, made[-1 - count])
     for record in made[-count:]:
-        assert f"round {record.global_step} of term 1 was not complete" in caplog.text
+        assert log_lines(caplog, logging.WARNING, f"round {record.global_step}", "term 1")
     record = rounds(store, begin(store), 4)
     assert record.global_step == made[-1 - count].global_step + 4
     store.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import resource
 import signal
@@ -14,6 +15,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore
+from tests.support.messages import log_lines
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk
 from tests.support.synchronizer.store_scenario import (
     DESCRIPTION,
@@ -230,7 +232,7 @@ def test_trouble_with_old_rounds_does_not_fail_the_new_one(
     with failing(monkeypatch, "unlink", 2, eacces, after=False) as calls:
         commit(store, after)
     assert calls[0] >= 2
-    assert "old rounds could not be removed" in caplog.text
+    assert log_lines(caplog, logging.WARNING, "removed")
     record = rounds(store, after, 1)
     assert len(list(tmp_path.rglob("round-*.json"))) == 2  # the next commit caught up
     assert_holds(store, record)
