@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -16,13 +17,13 @@ _ARCHIVED: Final = (
 )
 
 
-def extract(folder: Path, commit: str | None = None) -> None:
-    """Writes the source of a commit, by default `COMMIT`, into an existing folder.
+def extract(folder: Path, commit: str | None = None, also: Sequence[str] = ()) -> None:
+    """Writes the source of a commit, by default `COMMIT`, and the paths ``also`` into a folder.
 
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    command = ["git", "-C", str(ROOT), "archive", commit or COMMIT, *_ARCHIVED]
+    command = ["git", "-C", str(ROOT), "archive", commit or COMMIT, *_ARCHIVED, *also]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
         raise FileNotFoundError(archive.stderr.decode().strip())
