@@ -119,5 +119,6 @@ async def test_a_released_observer_follows_updates_in_int2():
         await until(watcher.follows)
         await fleet.committed_is((await learner.turn()).global_step)
         await until(watcher.follows)
-        assert fleet.engine.totals.bytes_by_codec["observer", "int2/16"] > 0
+        # The leader counts an update once its last write returns, which may follow its arrival.
+        await until(lambda: fleet.engine.totals.bytes_by_codec["observer", "int2/16"] > 0)
         await watcher.stop()
