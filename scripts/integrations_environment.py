@@ -15,7 +15,7 @@ import sysconfig
 import venv
 from pathlib import Path
 
-from setup_environment import ROOT, pip, say
+from setup_environment import ROOT, install_with_uv, pip, say
 from write_lock import LAYERS, wanted_by_layer
 
 
@@ -42,7 +42,8 @@ def main() -> None:
         subprocess.run([python, ROOT / "scripts" / "write_lock.py", f"--{args.layer}"], check=True)
     else:
         say(f"installing {lock.name} into {args.venv}")
-        pip(python, "--no-deps", "--ignore-installed", "--requirement", str(lock))
+        if not install_with_uv(python, lock):
+            pip(python, "--no-deps", "--ignore-installed", "--requirement", str(lock))
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ Run it with the Python that the environment shall have; it needs nothing but the
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import re
@@ -24,6 +25,7 @@ import tomllib
 import urllib.error
 import urllib.request
 import venv
+from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -46,6 +48,7 @@ def main() -> None:
     existing = find_existing_torch() if args.torch == "existing" else None
     python = make_environment(args.venv, args.torch)
     if existing is None:
+        install_with_uv(python, LOCK)
         install_pinned(python, args.torch, args.index)
     else:
         install_around(python, existing)
@@ -135,11 +138,34 @@ def install_pinned(python: Path, choice: str, index: str | None) -> None:
 def install_around(python: Path, version: str) -> None:
     """Installs requirements.lock without torch and without following any dependency to it."""
     say(f"keeping the installed torch {version}")
-    lines = [line for line in LOCK.read_text().splitlines() if not line.startswith("torch==")]
-    with tempfile.NamedTemporaryFile("w", suffix=".txt") as without_torch:
-        without_torch.write("\n".join(lines) + "\n")
-        without_torch.flush()
-        pip(python, "--no-deps", "--requirement", without_torch.name)
+    with without_torch(LOCK) as requirements:
+        pip(python, "--no-deps", "--requirement", requirements)
+
+
+def install_with_uv(python: Path, lock: Path) -> bool:
+    """Installs a lock, except torch, if uv is on the PATH; returns whether that succeeded.
+
+    pip takes minutes to read the index pages of these packages, and uv seconds. torch is left to
+    pip, whose configuration may select another build.
+    """
+    if (uv := shutil.which("uv")) is None:
+        return False
+    with without_torch(lock) as requirements:
+        options = ["--quiet", "--no-deps", "--python", str(python), "--requirement", requirements]
+        if subprocess.run([uv, "pip", "install", *options], check=False).returncode == 0:
+            return True
+    say(f"uv could not install {lock.name}; trying pip")
+    return False
+
+
+@contextlib.contextmanager
+def without_torch(lock: Path) -> Iterator[str]:
+    """Yields the path of a copy of a lock that lacks torch."""
+    lines = [line for line in lock.read_text().splitlines() if not line.startswith("torch==")]
+    with tempfile.NamedTemporaryFile("w", suffix=".txt") as copy:
+        copy.write("\n".join(lines) + "\n")
+        copy.flush()
+        yield copy.name
 
 
 def install_project(python: Path) -> None:

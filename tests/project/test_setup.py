@@ -71,6 +71,20 @@ def test_an_existing_torch_is_never_installed_over(setup, monkeypatch):
     assert not re.search(r"^torch\b", text, flags=re.MULTILINE)
 
 
+@pytest.mark.parametrize(("exit_code", "is_done"), [(0, True), (1, False), (None, False)])
+def test_uv_never_chooses_torch_and_pip_covers_for_it(
+    setup, tmp_path, monkeypatch, *, exit_code, is_done
+):
+    if exit_code is not None:
+        script = f'#!/bin/sh\nfor last; do :; done; /bin/cp "$last" "$0.txt"; exit {exit_code}\n'
+        (tmp_path / "uv").write_text(script)
+        (tmp_path / "uv").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert setup.install_with_uv(Path("python"), setup.LOCK) is is_done
+    if exit_code is not None:
+        assert pins_of(setup.LOCK).keys() - pins_of(tmp_path / "uv.txt").keys() == {"torch"}
+
+
 @pytest.mark.parametrize(
     ("choice", "index", "expected"),
     [
