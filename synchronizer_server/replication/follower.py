@@ -20,7 +20,6 @@ from decoupled_diloco.protocol import (
     UNNEGOTIATED,
     ProtocolRange,
     agree,
-    answered,
     ours,
     protocol_range,
 )
@@ -57,6 +56,7 @@ from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
+from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.run_layout import layout_from
@@ -215,7 +215,7 @@ class Follower:
             raise DilocoError(Reason.UNAVAILABLE, "the leader does not answer") from None
         if first.WhichOneof("kind") != "run":
             raise malformed("the leader did not answer the hello with the run")
-        await self._begin(first.run, handshake, highest, leader)
+        support = await self._begin(first.run, handshake, highest, leader)
         due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
         self._progress = ProgressReporter()
 
@@ -224,7 +224,7 @@ class Follower:
 
         # Receiving runs beside persisting, so that a slow disk does not delay the replica state.
         jobs = [self._receive(call, due), self._keep(call, due)]
-        if first.run.takes_progress:
+        if support.takes_progress:
             jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
         work = [asyncio.ensure_future(job) for job in jobs]
         try:
@@ -340,7 +340,7 @@ class Follower:
         handshake: Handshake,
         highest: Claim | None,
         leader: ProtocolRange,
-    ) -> None:
+    ) -> LeaderSupport:
         claim = handshake.claim
         if not handshake.proves_leader(run.proof, self._key):
             raise DilocoError(
@@ -357,12 +357,15 @@ class Follower:
             )
         if highest is not None and (claim.term, claim.run_id) == (highest.term, highest.run_id):
             _check_same_leader(claim, highest)
-        protocol = answered(run.protocol_version, us="the standby", them="the leader")
+        support = LeaderSupport.of(run)
         check_settings(run.settings_json, self._settings, leader)
         check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
         self.claim, self.streaming, self.in_sync = claim, True, False
-        logger.info("following %s, term %d, protocol %d", claim.leader_id, claim.term, protocol)
+        logger.info(
+            "following %s, term %d, protocol %d", claim.leader_id, claim.term, support.protocol
+        )
         await self._describe(run)
+        return support
 
     async def _describe(self, run: pb.ReplicateRun) -> None:
         """Stores the description of the run, once it is known."""

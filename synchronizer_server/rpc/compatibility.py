@@ -15,11 +15,12 @@ from decoupled_diloco.protocol import (
     UNNEGOTIATED,
     ProtocolRange,
     agree,
+    answered,
     ours,
     protocol_range,
 )
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import replication_pb2, synchronizer_pb2
+from decoupled_diloco.v1 import replication_pb2, shard_pb2, synchronizer_pb2
 from decoupled_diloco.values.versions import DigestKind
 
 
@@ -49,6 +50,43 @@ class StandbySupport:
             keeps_buffers=hello.keeps_buffers,
             applies_log=hello.applies_log,
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaderSupport:
+    """The abilities of the leader that a standby follows.
+
+    Attributes:
+        protocol: the protocol version that it chose for the stream.
+        takes_progress: whether it reads reports of a record that is still arriving.
+    """
+
+    protocol: int
+    takes_progress: bool
+
+    @classmethod
+    def of(cls, run: replication_pb2.ReplicateRun) -> Self:
+        """Decodes the answer to a hello. Raises PROTOCOL_MISMATCH."""
+        protocol = answered(run.protocol_version, us="the standby", them="the leader")
+        return cls(protocol=protocol, takes_progress=run.takes_progress)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardSupport:
+    """The abilities of a shard. One of release 0.2.0 has none of them.
+
+    Attributes:
+        can_damp: whether it scales a round's merged gradient as told.
+        handles_snapshots: whether it writes and reads its ranges of a snapshot itself.
+    """
+
+    can_damp: bool = False
+    handles_snapshots: bool = False
+
+    @classmethod
+    def of(cls, info: shard_pb2.ShardInfo) -> Self:
+        """Decodes the answer to a hello."""
+        return cls(can_damp=info.can_damp, handles_snapshots=info.handles_snapshots)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -37,6 +37,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.rpc.compatibility import ShardSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.links import Result, ShardLink, ShardView, checked
 from synchronizer_server.shards.syncing import DeferredSync
@@ -114,7 +115,7 @@ class Shards:
     @property
     def can_damp(self) -> bool:
         """Whether all shards can damp a round. Those of release 0.2.0 cannot."""
-        return all(view.info.can_damp for view in self.views)
+        return all(view.support.can_damp for view in self.views)
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Group]:
@@ -164,6 +165,7 @@ class Shards:
             if info.has_rounds and info.store_id not in ("", self._store_id):
                 group.foreign.append(view)
             if not result.result().reason:
+                view.support = ShardSupport.of(info)
                 continue
             assert view.error is not None, "its stream has ended"
             examiner = Examiner(parse_address(view.address), self._security)

@@ -17,6 +17,7 @@ from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, synchronizer_pb2_grpc
+from synchronizer_server.rpc.compatibility import ShardSupport
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 
 Result = asyncio.Future[pb.ControlResponse]
@@ -38,6 +39,7 @@ class ShardView:
         is_connected: whether it answered the latest hello and has not been lost since.
         error: its latest failure, until it is reachable again or all shards serve.
         info: its latest report.
+        support: its abilities, as of its latest connection.
         num_parameters: the elements in its ranges; 0 until the layout is known.
         num_rounds: rounds that it has logged.
         num_relayed: ranges of pushes that reached it through this synchronizer.
@@ -48,6 +50,7 @@ class ShardView:
     is_connected: bool = False
     error: DilocoError | None = None
     info: pb.ShardInfo = field(default_factory=pb.ShardInfo)
+    support: ShardSupport = field(default_factory=ShardSupport)
     num_parameters: int = 0
     num_rounds: int = 0
     num_relayed: int = 0

@@ -109,7 +109,7 @@ class SnapshotTransfer:
                 await relay(fragment, part)
 
     async def _find(self, link: ShardLink) -> None:
-        if not link.view.info.handles_snapshots:
+        if not link.view.support.handles_snapshots:
             raise DilocoError(Reason.UNIMPLEMENTED, "it runs an earlier release")
         try:
             async with asyncio.timeout(FIND_TIMEOUT_S):
