@@ -1,12 +1,17 @@
 """Shards sync as `durability` says, and a power cut takes only the rounds since the last sync."""
 
+import asyncio
 import shutil
+import threading
 
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
+from synchronizer_server.shards.ranges import Ranges
+from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
+from tests.support.synchronizer.fake_learner import PATIENCE_S, until
 from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
@@ -68,3 +73,30 @@ async def test_empty_shard_is_not_taken_for_a_power_cut(tmp_path):
     shutil.rmtree(shard)
     kept.rename(shard)
     assert await resumed(tmp_path, 2, 0, durability="async") == expected
+
+
+async def test_shards_take_the_next_outer_step_while_they_log_a_round(tmp_path, monkeypatch):
+    stepped, is_disk_free = [], threading.Event()
+
+    def prepare(ranges, fragment, merged, real=Ranges.prepare):
+        stepped.append(merged.update.result.global_step)
+        return real(ranges, fragment, merged)
+
+    def write(*arguments, real=RangeStore.write):
+        is_disk_free.wait(2 * PATIENCE_S)
+        real(*arguments)
+
+    async with scripted(tmp_path, 2, settings_for(overlap=2)) as fleet:
+        monkeypatch.setattr(Ranges, "prepare", prepare)
+        monkeypatch.setattr(RangeStore, "write", write)
+        pushes = []
+        try:
+            for _ in range(2):
+                pull = await fleet.pulled()
+                pushes += [await fleet.push(index, pull) for index in range(2)]
+            await until(lambda: sorted(stepped) == [1, 1, 2, 2])
+            assert fleet.replica.committed == 0
+        finally:
+            is_disk_free.set()
+        await asyncio.gather(*pushes)
+        await until(lambda: fleet.replica.committed == 2)
