@@ -18,7 +18,14 @@ setup(
             sources=[f"{_FOLDER}/{name}.c" for name in ("kernels", "matrices", "module")],
             depends=sorted(map(str, Path(_FOLDER).glob("*.h"))),
             # A fused multiply-add rounds once instead of twice, and would change the results.
-            extra_compile_args=["-O3", "-ffp-contract=off", "-fno-trapping-math", "-fno-wrapv"],
+            # Python's own -g tracks every variable of the inlined loops, which is slow to compile.
+            extra_compile_args=[
+                "-O3",
+                "-ffp-contract=off",
+                "-fno-trapping-math",
+                "-fno-wrapv",
+                "-g1",
+            ],
             py_limited_api=True,
             optional=os.environ.get("REQUIRE_C_KERNELS") != "1",
         )
