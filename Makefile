@@ -38,8 +38,8 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-services test-lowest test-newest storm load fuzz \
-	docs test-containers test-k8s
+RELEASE_PARTS := test-release-suite test-release-integrations test-services test-lowest test-newest \
+	storm load fuzz docs test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -110,9 +110,11 @@ test test-fleets test-release-suite: $(STAMP)
 	@$(PYTEST_ENV) $(BIN)/python $(PYTEST) --tier=$(TIER) $(ARGS)
 
 # The second path checks the arguments of the callbacks, which .venv cannot import.
-.PHONY: test-integrations
-test-integrations: $(LAYER)/.installed
-	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) \
+.PHONY: test-integrations test-release-integrations
+test-integrations: MARKERS := not release
+test-release-integrations: MARKERS := release
+test-integrations test-release-integrations: $(LAYER)/.installed
+	@$(PYTEST_ENV) $(LAYER)/bin/python $(PYTEST) -m '$(MARKERS)' \
 		tests/extras tests/compatibility/test_released_surface.py $(ARGS)
 
 # One process, because each test takes all GPUs. TEST_DEVICE=cpu runs the same checks without any.

@@ -22,7 +22,7 @@ from learner_client.train.optimizer import build_optimizer
 from learner_client.train.settings import TrainSettings
 from learner_client.train.tokenizer import build_tokenizer
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 SHORT = Trial(steps=60, batch=64, learning_rate=0.01).with_run(
     num_learners=2, num_fragments=4, sync_interval=4

@@ -29,7 +29,7 @@ def test_remedies_change_no_bit_of_an_undisturbed_run(fleet):
     assert guarded.num_damped == 0
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_long_outage_raises_the_loss_only_without_damping(fleet):
     offline, rises = fleet.fork(), {}
     for _ in range(30 * H):

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from benchmarks.proofs import simulation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture

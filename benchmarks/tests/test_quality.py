@@ -123,6 +123,7 @@ def test_a_power_law_is_extrapolated_and_nothing_else():
     assert trend({12: [5.4], 25: [9.8], 50: [8.2]}, "T/H").startswith("No extrapolation")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("model", [MOE, VISION])
 def test_a_fleet_learns_on_as_many_tokens_as_data_parallel(tmp_path, model):
     labels, images = np.arange(100) % 2, tmp_path / "images.npz"
@@ -136,6 +137,7 @@ def test_a_fleet_learns_on_as_many_tokens_as_data_parallel(tmp_path, model):
         assert result.accuracy == (1.0 if model == VISION else None)
 
 
+@pytest.mark.release
 def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_path):
     run = Run(model=DENSE, steps=14, batch=32, learning_rate=0.01, learners=2)
     write_corpus_for(settings_for(run.trial(), run.steps), [__file__], data := tmp_path / "data")

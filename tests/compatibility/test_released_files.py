@@ -117,7 +117,7 @@ def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_pat
 @pytest.mark.parametrize(
     ("release", "start"),
     [
-        pytest.param("0.1.0", (), id="0.1.0-store"),
+        pytest.param("0.1.0", (), id="0.1.0-store", marks=pytest.mark.release),
         pytest.param("0.1.0", ("--snapshot", "latest"), id="0.1.0-snapshot"),
         pytest.param("0.2.0", (), id="0.2.0-store"),
         pytest.param(

@@ -45,8 +45,14 @@ def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:
     return folder / "run"
 
 
-@pytest.mark.parametrize("seeder", VERSIONS)
-@pytest.mark.parametrize("synchronizer", VERSIONS)
+@pytest.mark.parametrize(
+    ("synchronizer", "seeder"),
+    [
+        ("released", "today"),
+        ("today", "released"),
+        *(pytest.param(x, x, marks=pytest.mark.release) for x in VERSIONS),
+    ],
+)
 def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, seeder, tmp_path):
     run = prepare(sources[synchronizer], tmp_path)
     with contextlib.ExitStack() as stack:
@@ -66,7 +72,9 @@ def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, 
     assert (run / "released.safetensors").read_bytes() == (run / "today.safetensors").read_bytes()
 
 
-@pytest.mark.parametrize("synchronizer", VERSIONS)
+@pytest.mark.parametrize(
+    "synchronizer", [pytest.param("released", marks=pytest.mark.release), "today"]
+)
 def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchronizer, tmp_path):
     endless = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
     alone = endless.replace("quorum = 2", "startup_wait_s = 0.0\nquorum = 1")
@@ -88,7 +96,11 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
 
 @pytest.mark.parametrize(
     ("synchronizer", "settings"),
-    [*((x, SETTINGS) for x in VERSIONS), ("today", AUTO_WITH_DECAY)],
+    [
+        pytest.param("released", SETTINGS, marks=pytest.mark.release),
+        ("today", SETTINGS),
+        pytest.param("today", AUTO_WITH_DECAY, marks=pytest.mark.release),
+    ],
     ids=[*VERSIONS, "auto with decay"],
 )
 def test_shipped_trainers_of_both_versions_train_one_model(

@@ -19,7 +19,7 @@ from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import RELEASES, TODAY
+from tests.compatibility.versions import TODAY
 from tests.support.fleet.view import read_lines, wait_for
 
 pytestmark = pytest.mark.integration
@@ -105,7 +105,9 @@ class MixedFleet:
         return "".join(process.log.read_text() for process in exited)
 
 
-@pytest.mark.parametrize("sources", RELEASES, indirect=True)
+@pytest.mark.parametrize(
+    "sources", [pytest.param("0.1.0", marks=pytest.mark.release), "0.2.0"], indirect=True
+)
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]
     settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")

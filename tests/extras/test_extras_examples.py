@@ -43,8 +43,8 @@ def test_the_two_locks_fit_each_other():
     ("name", "tokens_of_a_rank"),
     [
         ("huggingface_trainer", BATCH * (CONTEXT + 1)),
-        ("lightning_trainer", BATCH * CONTEXT),
-        ("titan_loop", 2 * BATCH * CONTEXT),
+        pytest.param("lightning_trainer", BATCH * CONTEXT, marks=pytest.mark.release),
+        pytest.param("titan_loop", 2 * BATCH * CONTEXT, marks=pytest.mark.release),
     ],
 )
 def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank, serve, tmp_path):
@@ -63,6 +63,7 @@ def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank,
     assert_same(final_model(tmp_path / "a"), final_model(tmp_path / "b"))
 
 
+@pytest.mark.release
 def test_the_titan_loop_resumes_with_the_same_or_more_ranks(serve, tmp_path, capfd):
     run = serve()
     script = [EXAMPLES / "titan_loop.py", f"--address={run.address}", f"--output={tmp_path}"]

@@ -7,6 +7,7 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
 import transformers
 from tokenizers.pre_tokenizers import ByteLevel
 
@@ -42,6 +43,7 @@ def history(folder: Path, key: str) -> list[float]:
     return [entry[key] for entry in entries if key in entry]
 
 
+@pytest.mark.release
 def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path):
     # The output lies in the run directory, by whose name the view knows the processes.
     tiny, output = tmp_path / "tiny", tmp_path / "run/output"

@@ -141,6 +141,7 @@ def assert_finite(fleet: Fleet) -> None:
         assert bool(torch.isfinite(tensor).all()), name
 
 
+@pytest.mark.release
 def test_a_learning_rate_that_blows_up_is_survived(tmp_path: Path) -> None:
     """The run ends in order, and what is published is finite all the same."""
     fleet = Fleet(

@@ -96,6 +96,7 @@ def test_a_scenario_injects_heals_and_judges(
     assert not set(pids_naming(str(out)))
 
 
+@pytest.mark.release
 def test_shard_kill_passes_and_every_global_step_is_merged_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

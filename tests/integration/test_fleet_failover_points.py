@@ -15,7 +15,7 @@ from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.harness import Fleet, between, small
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 LEARNERS = 2
 LEADER = (

@@ -17,7 +17,7 @@ from diloco_fleet.run_files import is_synchronizer
 from tests.support.fleet.fault_script import FaultScript
 from tests.support.fleet.harness import Fleet, between, small
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 LEARNERS = 2
 PLACES = [

@@ -17,7 +17,7 @@ from diloco_fleet.report.figures import compute_report
 from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, diloco, small
 from tests.support.fleet.replaying import assert_replays, said
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 EVERYBODY = {f"learner-{index}" for index in range(3)}
 FRAGMENT = 1

@@ -14,7 +14,7 @@ from tests.compatibility.versions import TODAY
 from tests.support.fleet.sharded import LOOP
 from tests.support.fleet.view import read_lines
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 
 def is_healthy(address):

@@ -19,7 +19,10 @@ INFO = re.compile(r"[\d:.]+ I ")
 
 @pytest.mark.parametrize(
     "arguments",
-    [(), ("--standby", "--shards", "2", "--data-mode", "leases")],
+    [
+        pytest.param((), marks=pytest.mark.release),
+        ("--standby", "--shards", "2", "--data-mode", "leases"),
+    ],
     ids=["plain", "standby, shards and leases"],
 )
 def test_healthy_run_logs_no_warning(arguments: tuple[str, ...], tmp_path: Path) -> None:

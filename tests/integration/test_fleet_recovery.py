@@ -67,6 +67,7 @@ def test_a_killed_learner_comes_back_with_the_inner_state_of_a_peer(tmp_path: Pa
         fleet.close()
 
 
+@pytest.mark.release
 def test_a_killed_learner_goes_on_from_its_own_checkpoint(tmp_path: Path) -> None:
     arguments = ("--learners", "2", "--global-steps", "0", "--pace", "0.1")
     fleet = Fleet(

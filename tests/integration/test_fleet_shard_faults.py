@@ -108,6 +108,7 @@ def killed(fleet, *names) -> Iterator[None]:
             fleet.thaw(name)
 
 
+@pytest.mark.release
 class TestWithoutStandby:
     @pytest.fixture(scope="class")
     @staticmethod
@@ -118,7 +119,7 @@ class TestWithoutStandby:
 
     @pytest.mark.parametrize(
         ("point", "failure"),
-        cases(OF_LEADING_SHARD, FAILURES[:3], short=[(FaultPoint.BEFORE_PUBLISH, "killed")]),
+        cases(OF_LEADING_SHARD, FAILURES[:3], short=[]),
     )
     def test_rounds_wait_for_a_shard_and_learners_do_not(self, stopper, point, failure):
         fleet = stopper.fleet
@@ -136,7 +137,6 @@ class TestWithoutStandby:
             assert fleet.global_step() == paused_at
         recover(fleet)
 
-    @pytest.mark.release
     @pytest.mark.parametrize("point", OF_LEADER)
     def test_a_restarted_leader_resumes_on_its_shards(self, stopper, point):
         stopper.fleet.settle()

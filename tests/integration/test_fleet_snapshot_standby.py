@@ -11,7 +11,7 @@ from diloco_fleet.report.lineage import leaderships, lost_rounds
 from tests.support.fleet.harness import Fleet, diloco, small
 from tests.support.messages import lines_mention
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 
 def settle(fleet: Fleet) -> tuple[str, int]:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.fleet.view import pids_naming
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release
 
 SCRIPT = """
 import torch, torch.distributed as dist

@@ -78,7 +78,7 @@ def test_the_readme_script_trains_under_diloco_run_and_is_exported(tmp_path):
     assert is_right.sum() > text[:, 8].bincount().max(), "better than the most frequent byte"
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.redis
 def test_the_readme_script_passes_leader_kill(tmp_path):
     printed = run_shell(readme_commands(tmp_path, "diloco chaos run leader-kill"), tmp_path)

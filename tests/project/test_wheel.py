@@ -87,9 +87,18 @@ def wheel(sdist, tmp_path_factory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def wheel_names(wheel) -> set[str]:
+def numpy_wheel(sdist, tmp_path_factory) -> Path:
+    return wheel_of(sdist, tmp_path_factory.mktemp("numpy-wheel"), CC="false")
+
+
+def names_in(wheel) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
         return set(archive.namelist())
+
+
+@pytest.fixture(params=["numpy_wheel", pytest.param("wheel", marks=pytest.mark.release)])
+def wheel_names(request) -> set[str]:
+    return names_in(request.getfixturevalue(request.param))
 
 
 def merge_with(wheel, folder) -> list[str]:
@@ -104,16 +113,16 @@ def merge_with(wheel, folder) -> list[str]:
     return found
 
 
+@pytest.mark.release
 @needs_compiler
-def test_the_wheel_merges_with_c_kernels_of_the_stable_abi(wheel, wheel_names, tmp_path):
+def test_the_wheel_merges_with_c_kernels_of_the_stable_abi(wheel, tmp_path):
     assert "-cp311-abi3-" in wheel.name
-    assert [x for x in wheel_names if x.endswith(".so")] == [EXTENSION]
+    assert [x for x in names_in(wheel) if x.endswith(".so")] == [EXTENSION]
     assert merge_with(wheel, tmp_path) == ["C", "[4.0, 5.0, 0.0]"]
 
 
-def test_without_a_compiler_the_wheel_merges_with_numpy(sdist, tmp_path):
-    wheel = wheel_of(sdist, tmp_path, CC="false")
-    assert merge_with(wheel, tmp_path) == ["NumPy", "[4.0, 5.0, 0.0]"]
+def test_without_a_compiler_the_wheel_merges_with_numpy(numpy_wheel, tmp_path):
+    assert merge_with(numpy_wheel, tmp_path) == ["NumPy", "[4.0, 5.0, 0.0]"]
     assert not list(tmp_path.rglob("*.so"))
 
 

@@ -13,7 +13,7 @@ import pytest
 from tests.support.kernels import compiler
 
 pytestmark = [
-    pytest.mark.integration,
+    pytest.mark.release,
     pytest.mark.skipif(compiler() is None, reason="there is no C compiler"),
     pytest.mark.skipif(sys.platform != "linux", reason="preloads the sanitizer in the Linux way"),
 ]

@@ -43,7 +43,7 @@ def own(folder, **arrays):
     return (str(folder / "own.npz"),)
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path):
     setup, files = prepared(tmp_path, batch_size=32, num_learners=1), RunFiles(tmp_path)
     model, batches = setup.build_model(), setup.batches(0, 0)

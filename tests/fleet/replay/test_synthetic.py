@@ -72,7 +72,7 @@ def output_of(*arguments):
     return done.stdout
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_synthetic_tape_trains_the_same_in_one_process_and_in_many(tmp_path):
     path, text = write_tape(tmp_path / "peer.tape", ("a", 5)), tmp_path / "text.txt"
     text.write_text("nobody waits for anybody. " * 200)

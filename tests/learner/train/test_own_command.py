@@ -126,7 +126,9 @@ def test_a_script_behind_a_shell_saves_before_the_container_ends(start, tmp_path
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("prepared_for", ["command", "shipped trainer"])
+@pytest.mark.parametrize(
+    "prepared_for", ["command", pytest.param("shipped trainer", marks=pytest.mark.release)]
+)
 def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_path, prepared_for):
     (tmp_path / "train.py").write_text(re.findall(r"```python\n(.*?)```", README, re.DOTALL)[0])
     command, (port, metrics_port) = python("train.py"), free_ports(0, 0)

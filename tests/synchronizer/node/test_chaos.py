@@ -136,7 +136,7 @@ async def train(fleet: Fleet, learner: FakeLearner) -> int:
     return num_accepted
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in (1, 2))])
 async def test_misbehaving_learners_harm_no_others_and_leak_nothing(seed: int) -> None:
     settings = make_settings(
         num_learners=5, push_floor_s=0.1, push_timeout_s=1.0, grace=seed % 2 == 0
