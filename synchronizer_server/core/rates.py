@@ -57,8 +57,13 @@ class RateJudge:
         self._steps: dict[int, Comparison] = {}
         self._peak = 0.0
 
-    def observe(self, learner_id: str, global_step: int, rate: float) -> Comparison | None:
-        """Takes a report. Returns a comparison if it ends a global step that a peer has ended."""
+    def observe(
+        self, learner_id: str, global_step: int, rate: float, *, may_warm_up: bool = False
+    ) -> Comparison | None:
+        """Takes a report. Returns a comparison if it ends a global step that a peer has ended.
+
+        With ``may_warm_up``, the learner is left out while its rate rises.
+        """
         self._peak = max(self._peak, rate)
         span = self._spans.get(learner_id)
         if span is None:
@@ -70,7 +75,9 @@ class RateJudge:
         if global_step == span.global_step:
             return None
         self._spans[learner_id] = _Span(global_step, min(before, rate), max(before, rate), rate, 2)
-        return self._compare(learner_id, span) if span.num_reports >= _MIN_REPORTS else None
+        if span.num_reports < _MIN_REPORTS or (may_warm_up and span.lowest < rate == span.highest):
+            return None
+        return self._compare(learner_id, span)
 
     def forget(self, learner_id: str) -> None:
         """Drops a learner whose report stream has ended."""

@@ -22,6 +22,8 @@ from synchronizer_server.core.state import CoreState
 from synchronizer_server.stats.run_warnings import RunWarnings
 
 _FLEET: Final = "fleet"
+_START_SYNCS: Final = 10
+"""Learners never start at the same moment, so their first warm-ups may be out of phase."""
 
 
 class MistakeMonitor:
@@ -46,8 +48,7 @@ class MistakeMonitor:
         """Takes the signals of a step that the core has just handled."""
         name = learner.learner_id
         if signals.HasField("learning_rate") and 0 <= signals.learning_rate < math.inf:
-            global_step = max(learner.known_global_steps, default=0)
-            self._judge_rate(name, global_step, signals.learning_rate)
+            self._judge_rate(learner, signals.learning_rate)
         opening = _opening_from(signals.opening)
         if opening is not None and opening != self._openings.get(name):
             self._judge_batches(learner, opening, _opening_from(signals.first_opening))
@@ -82,8 +83,12 @@ class MistakeMonitor:
         if state.committed == state.num_fragments:
             self._warnings.resolve(Reason.FRAGMENTS_UNMERGED, _FLEET)
 
-    def _judge_rate(self, name: str, global_step: int, rate: float) -> None:
-        if (found := self._rates.observe(name, global_step, rate)) is None:
+    def _judge_rate(self, learner: Learner, rate: float) -> None:
+        step = max(learner.known_global_steps, default=0)
+        is_first_process = learner.incarnation.number == 1
+        may_warm_up = is_first_process and step < _START_SYNCS * self._state.num_fragments
+        found = self._rates.observe(learner.learner_id, step, rate, may_warm_up=may_warm_up)
+        if found is None:
             return
         before = self._rates_differed_at
         if found.differs:

@@ -16,6 +16,8 @@ from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.learner.published_kit import synchronizer
 from tests.support.synchronizer.fake_learner import serving, until
 
+pytestmark = pytest.mark.integration
+
 
 class Loop:
     """A loop in the style of nanoGPT, with a generator of its own and a manual schedule."""
@@ -132,6 +134,21 @@ async def test_a_rate_that_differs_is_reported_journaled_and_resolved(tmp_path):
     lines = map(json.loads, (tmp_path / "a.jsonl").read_text().splitlines())
     rates = [x["learning_rate"] for x in lines if x["kind"] == "step"]
     assert (rates[0], rates[-1]) == (0, 1e-3)
+
+
+@pytest.mark.asyncio
+async def test_a_warm_up_on_the_loops_own_steps_differs_after_a_restart_but_not_a_late_start():
+    def rate(loop):
+        return 1e-3 * min(loop.num_steps / 40, 1)
+
+    async with serving(settings=settings()) as fleet, Loop(fleet, "a", rate=rate) as a:
+        await train(a, steps=40)
+        async with Loop(fleet, "b", rate=rate) as b:
+            await train(a, b, steps=10, to=4)
+            assert warnings_of(fleet) == []
+        async with Loop(fleet, "b", rate=rate) as b:
+            await train(a, b, to=a.learner.global_step + 4)
+            assert warnings_of(fleet) == [("RATES_DIFFER", False)]
 
 
 @pytest.mark.asyncio
