@@ -54,10 +54,11 @@ from learner_client.step import termination
 from learner_client.step.batching import Batching
 from learner_client.step.boundary import Boundary
 from learner_client.step.divergence import DivergenceGuard
+from learner_client.step.frozen_check import FrozenCheck
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
-from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.buffer_sync import BufferSync, Fetched
 from learner_client.sync.checkpointer import Checkpointer, Storage
 from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.link import Identity
@@ -109,6 +110,8 @@ class Learner(Batching):
             learner whose values differ. ``local`` lets them differ. ``auto`` compares them, and
             shares them unless they are numerous. The default is ``auto``, or ``fixed`` if
             ``learner_id`` is passed.
+        merged_buffers: names or patterns, such as ``*.codebook``, of the persistent buffers that
+            are learned without gradients. They are averaged over the learners once per full sync.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies that the library cannot find.
         check_updates: whether to raise an error if the loop keeps undoing the fleet's updates,
@@ -172,6 +175,7 @@ class Learner(Batching):
         run_id: str | None = None,
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
+        merged_buffers: str | Collection[str] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
         check_updates: bool = True,
         inner_state: InnerState | None = None,
@@ -206,18 +210,17 @@ class Learner(Batching):
         metrics_at = metrics_address or self._defaults.metrics_address
         self._monitor = Monitor(journal or self._defaults.journal, metrics_at, on_change, on_move)
         self._set_up_exchange(security)
-        self._set_up_supervision()
         self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
         options = optimizer_options(inner_state, self._hooks, weight_copies)
         options |= {"embedding_names": embedding_names, "check_updates": check_updates}
         self._set_up_model(model, frozen_weights or self._defaults.frozen_mode(learner_id), options)
+        self._set_up_buffers(merged_buffers)
         state = self._set_up_state(inner_state, recover, stateful, options["weight_copies"])
         _check_has_state(state, checkpoints=checkpoints, resume_from=resume_from, stateful=stateful)
         self._set_up_storage(state, snapshots, training_state)
-        if self._uses_grpc:
-            self._set_up_search(address, security, transport, connect)
+        self._set_up_search(address, security, transport, connect)
 
     # -- training loop ---------------------------------------------------------------------
 
@@ -283,7 +286,7 @@ class Learner(Batching):
             self._inner.repair()
             self._buffers.repair()
         self._inner.serve(self._exchange.core)
-        self._buffers.after_step(is_finished=self.finished)
+        self._buffers.after_step(num_tokens, is_finished=self.finished)
         self._schedule.follow(self.global_step)
         self._checkpointer.after_step()
         now = time.perf_counter()
@@ -307,6 +310,7 @@ class Learner(Batching):
         if self._model is None or self._exchange.layout is None:
             return
         self._model.check_step(self._exchange.layout)
+        self._frozen_check.on_step(self._exchange.layout)
         if self._model.replacement.were_replaced():
             self._exchange.void_progress()
             self._exchange.warn(
@@ -471,8 +475,8 @@ class Learner(Batching):
         """Overwrites the model with the published parameters, which all learners share.
 
         Call it after the loop, before saving the model, or between steps. It discards local
-        progress since the last updates. If the run is complete, it waits for the final updates and
-        also loads the run's final buffers.
+        progress since the last updates. It also takes the merged buffers, and sets the optimizer's
+        evaluation weights. If the run is complete, it waits for the final updates and buffers.
 
         Args:
             timeout_s: seconds to wait for updates in flight. After a timeout, and under ``async
@@ -486,8 +490,9 @@ class Learner(Batching):
         total = self.settings.total_global_steps
         self._catch_up(lambda _: not self.finished or self.global_step >= total, timeout_s)
         self._boundary.write_published()
-        if self.finished:
-            self._buffers.adopt_final(timeout_s if self._task is None else 0.0)
+        if isinstance(self._parameters, ModuleParameters):
+            self._parameters.align_copies(is_final=self.finished)
+        self._buffers.adopt(timeout_s if self._task is None else 0.0, is_finished=self.finished)
         return self.global_step
 
     # -- entering and leaving --------------------------------------------------------------
@@ -622,6 +627,7 @@ class Learner(Batching):
             )
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
+        self._frozen_check.watch(tensor.name for tensor in frozen)
         names = export_names_of(self._parameters)
         return Worker(
             exchange=self._exchange,
@@ -634,11 +640,10 @@ class Learner(Batching):
             buffers=self._buffers,
         )
 
-    def _begin(self, buffers: dict[str, torch.Tensor]) -> None:
+    def _begin(self, buffers: Fetched) -> None:
         saved = self._checkpointer.saved
         self._boundary.begin(saved, self.settings)
-        # A restored learner's own buffers match its local progress, which it keeps.
-        self._buffers.begin(buffers if saved is None or self.finished else {})
+        self._buffers.begin(buffers, is_restored=saved is not None and not self.finished)
         self._checkpointer.begin(self._monitor.journal, is_finished=self.finished)
         if saved is not None:
             saved.published.clear()  # else they outlive the updates that replace them
@@ -705,6 +710,7 @@ class Learner(Batching):
         self._is_metrics_public = security.insecure or self._defaults.is_page_open
         self.metrics = LearnerCollector(name, self._exchange, self._meter, security)
         self.trace = self._exchange.trace
+        self._set_up_supervision()
 
     def _set_up_supervision(self) -> None:
         def report_stall(message: str) -> None:
@@ -790,9 +796,15 @@ class Learner(Batching):
         name, exchange = self._identity.learner_id, self._exchange
         self._parameters: Parameters = model
         self._model = model if isinstance(model, KnowsModel) else None
-        self._buffers = BufferSync(name, buffers_of(model) if self._uses_grpc else None, exchange)
         self._boundary = Boundary(name, model, exchange)
         self._divergence = DivergenceGuard(name, exchange)
+
+    def _set_up_buffers(self, merged: str | Collection[str] | None) -> None:
+        merged = self._defaults.merged_buffers if merged is None else merged
+        buffers = buffers_of(self._parameters, merged)
+        shared = buffers if self._uses_grpc else None
+        self._buffers = BufferSync(self._identity.learner_id, shared, self._exchange)
+        self._frozen_check = FrozenCheck(None if shared is None else shared.module, self._exchange)
 
     def _set_up_search(
         self,
@@ -801,6 +813,8 @@ class Learner(Batching):
         transport: Callable[[], Transport] | None,
         connect: Callable[[str], Transport] | None,
     ) -> None:
+        if not self._uses_grpc:
+            return
         self._search = search_for(
             address,
             name=self._identity.learner_id,

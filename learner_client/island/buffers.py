@@ -1,8 +1,8 @@
-"""An island's persistent buffers. Rank 0 offers its own, and every rank receives the run's."""
+"""An island's persistent buffers. Each is read from its lowest rank, and written on all."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import safetensors.torch
 import torch
@@ -10,26 +10,68 @@ import torch.distributed as dist
 from torch import nn
 
 from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
-from learner_client.model.module_buffers import ModuleBuffers
+from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 
 
 class IslandBuffers(ModuleBuffers):
-    """Created on every rank, and used on rank 0."""
+    """The buffers of all ranks, which may hold different ones, as pipeline stages do.
+
+    Creating it is a collective. Rank 0 then uses it, inside `Ranks.on_root`.
+    """
 
     def __init__(self, ranks: Ranks, model: nn.Module) -> None:
         super().__init__(model)
         self._ranks = ranks
+        by_rank = ranks.share(super()._sizes())
+        self._owners: dict[str, int] = {}
+        for rank, sizes in enumerate(by_rank):
+            for name in sizes:
+                self._owners.setdefault(name, rank)
+        self._remote_sizes = {
+            name: by_rank[rank][name] for name, rank in self._owners.items() if rank != ROOT_RANK
+        }
         ranks.orders["buffers"] = lambda num_bytes: self._broadcast(bytearray(num_bytes))
+        ranks.orders["gather buffers"] = self._gather
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Overwrites the buffers on all ranks. Call it inside `Ranks.on_root`."""
+        """Overwrites the buffers on all ranks that hold them."""
         payload = bytearray(safetensors.torch.save(dict(tensors)))
         with self._ranks.order("buffers", len(payload)):
             self._broadcast(payload)
 
+    def _sizes(self) -> dict[str, int | None]:
+        return super()._sizes() | self._remote_sizes
+
+    def _copy(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+        copies = super()._copy([name for name in names if name not in self._remote_sizes])
+        if remote := [name for name in names if name in self._remote_sizes]:
+            with self._ranks.order("gather buffers", remote):
+                copies |= self._gather(remote)
+        return copies
+
+    def _gather(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+        """Sends buffers from their owners to rank 0, and returns them there."""
+        ranks = self._ranks
+        copies: dict[str, torch.Tensor] = {}
+        own = super()._copy([name for name in names if self._owners[name] == ranks.rank])
+        payload = bytearray(safetensors.torch.save(own) if own else b"")
+        sizes = ranks.share(len(payload))
+        with reaching_ranks():
+            if payload:
+                dist.send(_bytes(payload), ROOT_RANK, ranks.bulk)
+            for rank, num_bytes in enumerate(sizes if ranks.is_root else ()):
+                if num_bytes:
+                    dist.recv(_bytes(received := bytearray(num_bytes)), rank, ranks.bulk)
+                    copies |= safetensors.torch.load(bytes(received))
+        return copies
+
     def _broadcast(self, payload: bytearray) -> None:
         with reaching_ranks():
-            dist.broadcast(
-                torch.frombuffer(payload, dtype=torch.uint8), ROOT_RANK, self._ranks.bulk
-            )
-        super().write(safetensors.torch.load(bytes(payload)))
+            dist.broadcast(_bytes(payload), ROOT_RANK, self._ranks.bulk)
+        tensors = safetensors.torch.load(bytes(payload))
+        elsewhere = self._owners.keys() - persistent_buffers(self.module).keys()
+        super().write({name: x for name, x in tensors.items() if name not in elsewhere})
+
+
+def _bytes(payload: bytearray) -> torch.Tensor:
+    return torch.frombuffer(payload, dtype=torch.uint8)

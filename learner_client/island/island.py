@@ -230,7 +230,9 @@ class Island(Batching):
     def adopt_published(self, timeout_s: float = 10.0) -> int:
         """Like ``Learner.adopt_published``. All ranks must call it."""
         self._ranks.meet("adopt_published", None)
-        return self._together(lambda: self._root_learner.adopt_published(timeout_s))
+        global_step = self._together(lambda: self._root_learner.adopt_published(timeout_s))
+        self._parameters.align_copies(is_final=self.finished)
+        return global_step
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Returns ``Learner.state_dict`` on rank 0 and ``{}`` elsewhere. Not a collective."""

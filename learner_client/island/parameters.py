@@ -40,6 +40,7 @@ class IslandParameters:
     Attributes:
         specs: as in ``ModuleParameters``.
         replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
+        align_copies: as in ``ModuleParameters``. Every rank calls it for itself.
         export_names: how exports name the tensors of all ranks.
         boxes: the box that each rank holds, by rank and parameter name.
         sharded: names of the parameters that are split across ranks.
@@ -68,7 +69,7 @@ class IslandParameters:
             lambda: ModuleParameters(model, embedding_names=embedding_names, **options)
         )
         self.specs, self._named = self._whole.specs, self._whole.named
-        self.replacement = self._whole.replacement
+        self.replacement, self.align_copies = self._whole.replacement, self._whole.align_copies
         described = ranks.share(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._check_same_model()

@@ -13,11 +13,15 @@ from decoupled_diloco.values.versions import digest_of
 
 
 def encode_buffers(
-    tensors: Mapping[str, torch.Tensor], global_step: int, omitted: Sequence[str] = ()
+    tensors: Mapping[str, torch.Tensor],
+    global_step: int,
+    omitted: Sequence[str] = (),
+    merged: Sequence[str] = (),
 ) -> BufferSet:
-    """Encodes contiguous CPU tensors; ``omitted`` names the buffers that were left out."""
-    metadata = {"omitted": json.dumps(list(omitted))} if omitted else None
-    payload = safetensors.torch.save(dict(tensors), metadata)
+    """Encodes contiguous CPU tensors, and the names of the omitted and the merged buffers."""
+    lists = {"omitted": omitted, "merged": merged}
+    metadata = {key: json.dumps(list(names)) for key, names in lists.items() if names}
+    payload = safetensors.torch.save(dict(tensors), metadata or None)
     return BufferSet(global_step=global_step, payload=payload, digest=digest_of(payload))
 
 

@@ -12,10 +12,17 @@ from learner_client.model.recipes import Recipe, sources_of
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Adapter:
-    """A PEFT adapter: the contents of its ``adapter_config.json``, and its tensors by name."""
+    """A PEFT adapter.
+
+    Attributes:
+        config: the contents of its ``adapter_config.json``.
+        tensors: its tensors by name.
+        buffers: the name in the adapter of each of the model's buffers, in case it is merged.
+    """
 
     config: dict[str, Any]
     tensors: dict[str, Recipe]
+    buffers: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +66,11 @@ class ExportNames:
                 added=_recipes(values.get("added", {})),
                 computed=[str(name) for name in values.get("computed", ())],
                 adapters={
-                    name: Adapter(config=dict(x["config"]), tensors=_recipes(x["tensors"]))
+                    name: Adapter(
+                        config=dict(x["config"]),
+                        tensors=_recipes(x["tensors"]),
+                        buffers={k: str(v) for k, v in x.get("buffers", {}).items()},
+                    )
                     for name, x in values.get("adapters", {}).items()
                 },
                 state_dict_problem=str(values.get("state_dict_problem", "")),
@@ -76,6 +87,7 @@ class ExportNames:
             for name, adapter in part.adapters.items():
                 whole = adapters.setdefault(name, Adapter(config=adapter.config, tensors={}))
                 whole.tensors.update(adapter.tensors)
+                whole.buffers.update(adapter.buffers)
         adapter_problem = max(part.adapter_problem for part in parts)
         state_dict_problem = max(part.state_dict_problem for part in parts)
         described = [] if state_dict_problem else parts

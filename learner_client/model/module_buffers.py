@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from fnmatch import fnmatchcase
 from functools import cache
 from typing import Final
 
@@ -11,9 +13,11 @@ import safetensors.torch
 import torch
 from torch import nn
 
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES
 from learner_client.errors import some_of
 from learner_client.model.parameters import ModuleParameters, Parameters, plain_name
+from learner_client.model.tensors import local_tensor
 
 _LOG = logging.getLogger("learner_client")
 
@@ -38,15 +42,42 @@ class ModuleBuffers:
     """The persistent buffers of a module. They are looked up anew, since modules may rebind them.
 
     Args:
-        model: the model, without DDP's wrapper.
+        module: the model, without DDP's wrapper.
+
+    Attributes:
+        module: the model.
+        merged: names of the buffers that are averaged over the learners.
     """
 
-    def __init__(self, model: nn.Module) -> None:
-        self._model = model
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.merged: tuple[str, ...] = ()
 
     def __bool__(self) -> bool:
         """Whether the model has any persistent buffers."""
-        return bool(persistent_buffers(self._model))
+        return bool(self._sizes())
+
+    def merge(self, patterns: Collection[str]) -> None:
+        """Sets `merged` to the buffers that match names or shell-style patterns.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if a pattern matches nothing, or a buffer that cannot be
+                shared.
+        """
+        sizes = self._sizes()
+        merged: set[str] = set()
+        for pattern in patterns:
+            if not (found := _matching(pattern, sizes)):
+                raise UsageError(Reason.CONFIG_INVALID, self._why_unmatched(pattern, list(sizes)))
+            merged.update(found)
+        self.merged = tuple(sorted(merged))
+        if unshared := sorted(merged.difference(self._shared(sizes))):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"merged_buffers has {some_of(unshared)}, but only dense, unsharded buffers of "
+                f"{MAX_PAYLOAD_BYTES >> 20} MiB in total can be merged; hold larger or sharded "
+                'state as frozen parameters, and pass frozen_weights="shared"',
+            )
 
     def read(self) -> tuple[dict[str, torch.Tensor], list[str]]:
         """Returns copies on the CPU by name, and the names of those that cannot be shared.
@@ -54,20 +85,13 @@ class ModuleBuffers:
         Those are the sharded, sparse or uninitialized ones, dtypes that safetensors lacks, and the
         largest ones where all together exceed ``MAX_PAYLOAD_BYTES``.
         """
-        buffers = persistent_buffers(self._model)
-        room = MAX_PAYLOAD_BYTES - sum(_ENTRY_BYTES + len(name.encode()) for name in buffers)
-        sizes = {name: buffer.nbytes for name, buffer in buffers.items() if _is_plain(buffer)}
-        copies = {}
-        for name in sorted(sizes, key=sizes.__getitem__):
-            room -= sizes[name]
-            if room >= 0:
-                buffer = buffers[name].detach()
-                copies[name] = buffer.to("cpu", copy=True, memory_format=torch.contiguous_format)
-        return copies, [name for name in buffers if name not in copies]
+        sizes = self._sizes()
+        copies = self._copy(self._shared(sizes))
+        return copies, [name for name in sizes if name not in copies]
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers of these names in place; those that do not fit are reported."""
-        buffers, unfit = persistent_buffers(self._model), []
+        buffers, unfit = persistent_buffers(self.module), []
         for name, values in tensors.items():
             buffer = buffers.get(name)
             if buffer is None or not _is_plain(buffer) or buffer.shape != values.shape:
@@ -79,7 +103,7 @@ class ModuleBuffers:
                 if not torch.equal(buffer, moved := values.to(buffer, copy=True)):
                     buffer.data = moved
             else:
-                buffer.detach().copy_(values)
+                local_tensor(buffer).copy_(values)
         if unfit:
             _LOG.warning(
                 "the run's buffers %s are missing from this model or have another shape here; "
@@ -87,17 +111,72 @@ class ModuleBuffers:
                 some_of(sorted(unfit)),
             )
 
+    def _sizes(self) -> dict[str, int | None]:
+        """Returns the bytes of each buffer, or None for one that cannot be shared."""
+        buffers = persistent_buffers(self.module).items()
+        return {name: buffer.nbytes if _is_plain(buffer) else None for name, buffer in buffers}
 
-def buffers_of(parameters: Parameters) -> ModuleBuffers | None:
-    """The buffers of a module or an island; None for a user's own ``Parameters``."""
-    if isinstance(parameters, ModuleParameters):
-        return ModuleBuffers(parameters.module)
+    def _copy(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+        buffers, layout = persistent_buffers(self.module), torch.contiguous_format
+        return {
+            name: local_tensor(buffers[name]).to("cpu", copy=True, memory_format=layout)
+            for name in names
+            if name in buffers
+        }
+
+    def _shared(self, sizes: Mapping[str, int | None]) -> list[str]:
+        """Returns the names that fit into a set: the merged ones, and then the smallest."""
+        merged = set(self.merged)
+        room = MAX_PAYLOAD_BYTES - sum(_ENTRY_BYTES + len(name.encode()) for name in sizes)
+        room -= sum(len(name.encode()) for name in merged)
+        ranked = sorted((name not in merged, n, name) for name, n in sizes.items() if n is not None)
+        totals = itertools.accumulate(num_bytes for _, num_bytes, _ in ranked)
+        return [name for (*_, name), total in zip(ranked, totals, strict=True) if total <= room]
+
+    def _why_unmatched(self, pattern: str, names: list[str]) -> str:
+        if _matching(pattern, [plain_name(name) for name, _ in self.module.named_parameters()]):
+            remedy = (
+                "it names a parameter. Trainable ones are always merged, and frozen ones with "
+                'frozen_weights="shared"'
+            )
+        elif _matching(pattern, [plain_name(name) for name, _ in self.module.named_buffers()]):
+            remedy = "register that buffer with persistent=True"
+        elif names:
+            remedy = f"use names such as {some_of(names)}, or patterns with *"
+        else:
+            remedy = "the model has none, so leave it out"
+        return f"merged_buffers has {pattern!r}, which matches no persistent buffer; {remedy}"
+
+
+def buffers_of(parameters: Parameters, merged: str | Collection[str] = ()) -> ModuleBuffers | None:
+    """The buffers of a module or an island; None for a user's own ``Parameters``.
+
+    Raises:
+        UsageError: as `ModuleBuffers.merge`; ``CONFIG_CONFLICT`` if there is no module to merge.
+    """
     buffers = getattr(parameters, "buffers", None)
-    return buffers if isinstance(buffers, ModuleBuffers) else None
+    if isinstance(parameters, ModuleParameters):
+        buffers = ModuleBuffers(parameters.module)
+    if isinstance(buffers, ModuleBuffers):
+        if merged:
+            buffers.merge([merged] if isinstance(merged, str) else merged)
+        return buffers
+    if merged:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT, "merged_buffers needs an nn.Module as the model; leave it out"
+        )
+    return None
+
+
+def _matching(pattern: str, names: Collection[str]) -> list[str]:
+    pattern = plain_name(pattern)
+    return [pattern] if pattern in names else [x for x in names if fnmatchcase(x, pattern)]
 
 
 def _is_plain(buffer: torch.Tensor) -> bool:
-    if nn.parameter.is_lazy(buffer) or hasattr(buffer, "to_local") or buffer.is_meta:
+    """Whether this process holds all values of a buffer, in a form that safetensors can store."""
+    is_whole = all(placement.is_replicate() for placement in getattr(buffer, "placements", ()))
+    if nn.parameter.is_lazy(buffer) or not is_whole or buffer.is_meta:
         return False
     return buffer.layout == torch.strided and not buffer.is_quantized and _is_known(buffer.dtype)
 

@@ -244,6 +244,11 @@ class ModuleParameters:
         if self._survival is not None:
             self._survival.after_write()
 
+    def align_copies(self, *, is_final: bool) -> None:
+        """Applies `WeightCopies.align` to this rank's parameters, once they are the published."""
+        for parameter in self.named.values():
+            self._copies.align(parameter, is_final=is_final)
+
     @torch.no_grad()
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See ``Parameters``."""

@@ -11,7 +11,7 @@ import dataclasses
 import json
 import logging
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import torch
@@ -25,18 +25,16 @@ from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
 
 _LOG = logging.getLogger("learner_client")
 
-_MAX_JSON_BYTES: Final = 1 << 20
-"""The description shares the join's message of 4 MiB with the list of tensors."""
+_MAX_JSON_BYTES: Final = 16 << 20
+"""The description shares the room of a join with the list of tensors, and must not make it fail."""
 
 _PEFT_PREFIX: Final = "base_model.model."
 
 
-def describe_names(model: nn.Module, merged_buffers: Collection[str] = ()) -> ExportNames:
-    """Describes the saved forms of a model. A failure is recorded in the result, and not raised.
+def describe_names(model: nn.Module) -> ExportNames:
+    """Describes the saved forms of a model, or of this rank's part, without DDP's wrapper.
 
-    Args:
-        model: the model or this rank's part of it, without DDP's wrapper.
-        merged_buffers: names of the buffers that are trained, and so belong into an adapter.
+    A failure is recorded in the result, and not raised.
     """
     names = ExportNames()
     # Both run the user's code in a way that it may not expect, which must not prevent training.
@@ -47,7 +45,7 @@ def describe_names(model: nn.Module, merged_buffers: Collection[str] = ()) -> Ex
         _LOG.debug("state_dict() cannot be described for exports", exc_info=True)
         names = ExportNames(state_dict_problem=repr(error)[:200])
     try:
-        return dataclasses.replace(names, adapters=_describe_adapters(model, merged_buffers))
+        return dataclasses.replace(names, adapters=_describe_adapters(model))
     except Exception as error:
         _LOG.debug("the adapter cannot be described for exports", exc_info=True)
         return dataclasses.replace(names, adapter_problem=repr(error)[:200])
@@ -135,7 +133,7 @@ def _standing_in(model: nn.Module, stand_ins: Mapping[int, Tensor]) -> Iterator[
 # -- PEFT -----------------------------------------------------------------------------------------
 
 
-def _describe_adapters(model: nn.Module, merged_buffers: Collection[str]) -> dict[str, Adapter]:
+def _describe_adapters(model: nn.Module) -> dict[str, Adapter]:
     """Returns the trained adapters; none unless a PEFT model holds all that is trained."""
     if (peft := sys.modules.get("peft")) is None:
         return {}
@@ -146,7 +144,7 @@ def _describe_adapters(model: nn.Module, merged_buffers: Collection[str]) -> dic
     if (tuned := next(candidates, None)) is None:
         return {}
     inner = _tensors_of(tuned)
-    learned = {id(x) for name, x in tensors.items() if x.requires_grad or name in merged_buffers}
+    learned = {id(x) for x in tensors.values() if x.requires_grad}
     learned |= {id(x) for x in _running_statistics(tuned)}
     if not learned <= set(map(id, inner.values())):
         raise ValueError("the model trains tensors outside of its PEFT model")
@@ -164,10 +162,15 @@ def _describe_adapters(model: nn.Module, merged_buffers: Collection[str]) -> dic
     unsaved = learned.difference(*used.values())
     extra = {name: recorder.recipe_of(state[name]) for name, x in inner.items() if id(x) in unsaved}
     prefix = "" if isinstance(tuned, peft.PeftModel) else _PEFT_PREFIX
+    names = {id(x): prefix + name for name, x in inner.items()}
+    buffers = {
+        name: names[id(x)] for name, x in persistent_buffers(model).items() if id(x) in names
+    }
     return {
         name: Adapter(
             config=_config_of(tuned, name),
             tensors={prefix + key: recipe for key, recipe in (recipes | extra).items() if recipe},
+            buffers=buffers,
         )
         for name, recipes in saved.items()
         if used[name] & learned

@@ -4,6 +4,7 @@ An optimizer that computes a parameter from its own copy would otherwise undo ev
 are two kinds of copy. *Master weights* are the parameter in higher precision: updates overwrite
 them, and outer gradients are taken from them. Any other copy, such as the slow weights of
 Lookahead or the ``z`` of a schedule-free optimizer, is shifted by as much as the parameter.
+That keeps each learner's own distance from the weights, until `WeightCopies.align` removes it.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ _Copies = Tensor | Sequence[Tensor] | None
 WeightCopiesAdapter = Mapping[Tensor, _Copies] | Callable[[Tensor], _Copies]
 """Gives the tensors that hold a parameter's weights, its master weights first; None for none."""
 
-# The state keys of ASGD, MADGRAD and D-Adaptation, Prodigy, and the variants of Lookahead.
-KNOWN_KEYS: Final = frozenset(
-    {"ax", "x0", "p0", "slow_param", "slow_buffer", "lookahead_slow_buff", "cached_params"}
+# The state keys of ASGD and the variants of Lookahead, which give the weights for an evaluation.
+_EVALUATION_KEYS: Final = frozenset(
+    {"ax", "slow_param", "slow_buffer", "lookahead_slow_buff", "cached_params"}
 )
+_SCHEDULE_FREE_KEYS: Final = frozenset({"x", "y", "z"})
+# MADGRAD, D-Adaptation and Prodigy measure their progress from these.
+KNOWN_KEYS: Final = _EVALUATION_KEYS | {"x0", "p0"}
 _FULL_PRECISION: Final = (torch.float32, torch.float64)
 _NUM_COMPARED: Final = 8
 _MAX_DISTANCE: Final = 0.25
@@ -83,6 +87,27 @@ class WeightCopies:
                 others.append(shaped)
         return Copies(master, others)
 
+    def align(self, parameter: Tensor, *, is_final: bool) -> None:
+        """Sets the copies in the optimizers' state to the weights, which all learners then share.
+
+        Args:
+            parameter: the parameter.
+            is_final: whether training has ended. Until then, only copies that are known to give
+                evaluation weights are set, because moving an anchor makes the next step jump.
+        """
+        master, others = self.of(parameter)
+        chosen = {
+            local_tensor(value).data_ptr()
+            for layer in self._layers
+            for key, value in _state_of(layer).get(parameter, {}).items()
+            if (is_final or _gives_evaluation_weights(layer, key))
+            and _fits(value, parameter)
+            and not is_encoded(value)
+        }
+        for copy in others:
+            if copy.data_ptr() in chosen:
+                copy.copy_(local_tensor(parameter) if master is None else master)
+
     def refresh(self) -> None:
         """Searches the optimizers when their state has grown, and otherwise ever more rarely."""
         self._num_refreshes += 1
@@ -116,7 +141,7 @@ class WeightCopies:
             for key, value in _state_of(layer).get(parameter, {}).items():
                 if "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION:
                     is_master: bool | None = True
-                elif key in KNOWN_KEYS or (key == "z" and "ScheduleFree" in type(layer).__name__):
+                elif key in KNOWN_KEYS or _gives_evaluation_weights(layer, key):
                     is_master = False
                 else:
                     is_master = self._is_master.get((index, key))
@@ -130,6 +155,11 @@ def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Se
         return ()
     given = adapter.get(parameter) if isinstance(adapter, Mapping) else adapter(parameter)
     return [given] if isinstance(given, Tensor) else given or ()
+
+
+def _gives_evaluation_weights(optimizer: Optimizer, key: str) -> bool:
+    is_schedule_free = "ScheduleFree" in type(optimizer).__name__
+    return key in (_SCHEDULE_FREE_KEYS if is_schedule_free else _EVALUATION_KEYS)
 
 
 def _state_of(optimizer: Optimizer) -> Mapping[Tensor, Mapping[str, Tensor]]:

@@ -57,7 +57,7 @@ def contents_of(
     with _reading_description():
         described = ExportNames.from_json("" if names == "parameters" else model.export_names)
         if described.adapters and names in ("auto", "adapter"):
-            return _adapters(tensors, described)
+            return _adapters(model, tensors, described)
     if names == "adapter":
         why = described.adapter_problem or "it trains none, or was begun by an earlier release"
         raise UsageError(
@@ -143,16 +143,18 @@ def _looks_like_peft(tensors: _Tensors) -> bool:
     return any(name.startswith("base_model.model.") for name in tensors.parameters)
 
 
-def _adapters(tensors: _Tensors, described: ExportNames) -> list[Contents]:
+def _adapters(model: PublishedModel, tensors: _Tensors, described: ExportNames) -> list[Contents]:
     recipes = [recipe for x in described.adapters.values() for recipe in x.tensors.values()]
     used = {name for recipe in recipes for name in sources_of(recipe)}
+    unsaved = set(model.merged_buffers) - used
     folders = []
     for name, adapter in described.adapters.items():
         # Beside others, an adapter gets a folder of its name, as from save_pretrained.
         folder = "" if name == "default" or len(described.adapters) == 1 else name
         if folder and not _FOLDER_NAME.fullmatch(folder):
             raise ValueError(f"adapter {name[:80]!r} cannot name a folder")
-        entries, lacking = tensors.entries(adapter.tensors)
+        merged = {key: x for x, key in adapter.buffers.items() if x in unsaved}
+        entries, lacking = tensors.entries(merged | adapter.tensors)
         contents = Contents(entries=entries, folder=folder, adapter_config=adapter.config)
         if lacking:
             contents.notes.append(

@@ -27,6 +27,7 @@ class PublishedModel:
 
     Attributes:
         buffers: persistent buffers by name.
+        merged_buffers: names of those that the learners merge.
         omitted_buffers: names of the persistent buffers that the learners could not share.
     """
 
@@ -49,6 +50,7 @@ class PublishedModel:
         self.buffers, self.omitted_buffers = (
             ({}, ()) if buffers is None else decode_buffers(buffers)
         )
+        self.merged_buffers = () if buffers is None else buffers.merged()
         self._vectors = vectors
         self._pieces: defaultdict[str, list[tuple[int, int, Piece]]] = defaultdict(list)
         for fragment in layout.fragments:

@@ -3,6 +3,9 @@
 The training thread copies and writes buffers between steps. A background task encodes, sends and
 fetches them, so a step never waits for the network. For a model without persistent buffers every
 method returns at once.
+
+After an offer, the learner fetches the run's set. It takes the merged buffers from that set, and
+compares the others with its own.
 """
 
 from __future__ import annotations
@@ -11,11 +14,12 @@ import asyncio
 import contextlib
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 
@@ -27,6 +31,7 @@ from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.errors import some_of
 from learner_client.model.buffer_payloads import decode_buffers, encode_buffers, float_arrays
+from learner_client.model.drift import DriftCheck
 from learner_client.model.module_buffers import ModuleBuffers
 from learner_client.state.exchange import Exchange
 from learner_client.sync.link import LearnerLink
@@ -38,7 +43,28 @@ _LOG = logging.getLogger("learner_client")
 _FLUSH_S: Final = 1.5
 """How long a leaving learner waits for its last offer to be delivered."""
 
+_FINAL_MERGE_WAIT_S: Final = 5.0
+"""How long the final mean waits for slower learners. ``adopt_published`` waits twice as long."""
+
+_MERGE_WAIT_SHARE: Final = 0.25
+"""The share of a full sync for which any other mean waits. Progress in that time is overwritten."""
+
+_COMPARED_BYTES: Final = 4 << 20
+"""Bytes per full sync that are fetched only for a comparison. Larger sets are compared rarely."""
+
 Tensors = dict[str, torch.Tensor]
+
+
+class Fetched(NamedTuple):
+    """The run's buffers, and the global step at which they were offered. Empty if it has none."""
+
+    tensors: Tensors
+    global_step: int = 0
+
+
+class _Fetch(NamedTuple):
+    future: Future[Fetched]
+    merge_wait_s: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +74,7 @@ class _Offer:
     tensors: Tensors | None
     global_step: int
     is_last: bool
+    num_tokens: int = 0
 
 
 class BufferSync:
@@ -67,10 +94,15 @@ class BufferSync:
         self._omitted: list[str] = []
         self._has_trained = False
         self._full_sync = 0
-        self._final: Future[Tensors] | None = None
+        self._merged = () if buffers is None else buffers.merged
+        self._num_tokens = 0
+        self._offered_at = 0.0
+        self._drift: DriftCheck | None = DriftCheck()
+        self._review: Future[Fetched] | None = None
+        self._final: Future[Fetched] | None = None
         self._warned: set[str] = set()
         self._pending: _Offer | None = None
-        self._fetches: deque[Future[Tensors]] = deque()
+        self._fetches: deque[_Fetch] = deque()
         self._lock = threading.Lock()
         self._is_closed = False
         self._wake: Callable[[], object] = lambda: None
@@ -83,34 +115,44 @@ class BufferSync:
         if self._buffers is not None:
             self._sound = self._read(self._buffers)
 
-    def fetch(self) -> Future[Tensors]:
-        """Requests the run's buffers, after any pending offer. Empty if the run has none."""
-        future: Future[Tensors] = Future()
+    def fetch(self, merge_wait_s: float = 0.0) -> Future[Fetched]:
+        """Requests the run's buffers, after any pending offer; see ``FetchBuffersRequest``."""
+        future: Future[Fetched] = Future()
         future.set_running_or_notify_cancel()  # A waiter that times out must not cancel it.
         with self._lock:
             if self._buffers is None or self._is_closed:
-                future.set_result({})
+                future.set_result(Fetched({}))
             else:
-                self._fetches.append(future)
+                self._fetches.append(_Fetch(future, merge_wait_s if self._merged else 0.0))
         self._notify()
         return future
 
-    def begin(self, fetched: Tensors) -> None:
-        """Before the first step: writes the run's buffers. Offers begin with the next full sync."""
-        if self._buffers is not None:
-            self._write(fetched)
-            self._full_sync = self._current_full_sync()
+    def begin(self, fetched: Fetched, *, is_restored: bool) -> None:
+        """Before the first step: writes the run's buffers. Offers begin with the next full sync.
 
-    def after_step(self, *, is_finished: bool) -> None:
+        A restored learner keeps its unmerged buffers, which fit its own data.
+        """
+        if self._buffers is not None:
+            self._write(self._merged_of(fetched) if is_restored else fetched.tensors)
+            self._full_sync, self._offered_at = self._current_full_sync(), time.monotonic()
+
+    def after_step(self, num_tokens: int, *, is_finished: bool) -> None:
         """Offers the buffers once per full sync, and when the run is complete."""
         if self._buffers is None:
             return
         self._has_trained = True
+        self._num_tokens += num_tokens
         if is_finished:
             self._finish()
-        elif (full_sync := self._current_full_sync()) != self._full_sync:
+            return
+        if self._review is not None and self._review.done():
+            review, self._review = self._review, None
+            if review.exception() is None:
+                self._take(review.result())
+        if (full_sync := self._current_full_sync()) != self._full_sync:
             self._full_sync = full_sync
-            self._offer(self._exchange.core.global_step, is_last=False)
+            if tensors := self._offer(self._exchange.core.global_step, is_last=False):
+                self._ask_for_review(tensors)
 
     def repair(self) -> None:
         """Resets buffers that have become NaN or infinite to their last sound values."""
@@ -118,16 +160,20 @@ class BufferSync:
             names = self._spoiled(self._read(self._buffers))
             self._buffers.write({name: self._sound[name] for name in names if name in self._sound})
 
-    def adopt_final(self, timeout_s: float) -> None:
-        """In a complete run: writes the final buffers, which are the same for all learners."""
-        if self._buffers is None:
+    def adopt(self, timeout_s: float, *, is_finished: bool) -> None:
+        """Writes the run's merged buffers, or all of its final ones if it is complete."""
+        if self._buffers is None or not (is_finished or self._merged):
             return
         try:
-            self._write(self._finish().result(timeout_s))
+            if is_finished:
+                self._write(self._finish().result(timeout_s).tensors)
+                self._has_trained = False
+            else:
+                self._write(self._merged_of(self.fetch(timeout_s / 2).result(timeout_s)))
         except (TimeoutError, DilocoError) as error:
             _LOG.log(
                 logging.WARNING if timeout_s else logging.INFO,
-                "%s: keeping its own buffers, because the run's final ones did not arrive (%s); "
+                "%s: keeping its own buffers, because the run's did not arrive (%s); "
                 "`diloco export` has them",
                 self._learner_id,
                 str(error) or f"waited {timeout_s:g} s",
@@ -144,24 +190,60 @@ class BufferSync:
         if self._buffers is not None and tensors:
             self._buffers.write(tensors)
             self._sound = self._sound | tensors
-            self._has_trained = False
 
-    def _finish(self) -> Future[Tensors]:
-        """Makes the final offer, once. After its answer the run's set no longer changes."""
+    def _merged_of(self, fetched: Fetched) -> Tensors:
+        return {name: fetched.tensors[name] for name in self._merged if name in fetched.tensors}
+
+    def _finish(self) -> Future[Fetched]:
+        """Makes the final offer, once. After the answer to its fetch, the run's set is final."""
         if self._final is None:
             assert self._exchange.grant is not None, "joined"
             total = self._exchange.grant.settings.total_global_steps
             self._offer(max(total, self._exchange.core.global_step), is_last=True)
-            self._final = self.fetch()
+            self._final = self.fetch(_FINAL_MERGE_WAIT_S)
         return self._final
 
-    def _offer(self, global_step: int, *, is_last: bool) -> None:
+    def _offer(self, global_step: int, *, is_last: bool) -> Tensors | None:
+        """Queues an offer, and returns its tensors."""
         tensors = self._copy_if_sound() if self._has_trained else None
-        self._has_trained = False
+        weight = max(self._num_tokens, 1) if self._merged and tensors else 0
+        self._has_trained, self._num_tokens = False, 0
         if tensors is not None or is_last:
             with self._lock:
-                self._pending = _Offer(tensors=tensors, global_step=global_step, is_last=is_last)
+                self._pending = _Offer(
+                    tensors=tensors, global_step=global_step, is_last=is_last, num_tokens=weight
+                )
             self._notify()
+        return tensors
+
+    def _ask_for_review(self, offered: Tensors) -> None:
+        """Fetches the run's set if it has a mean to take, or is due for a comparison."""
+        now, is_due = time.monotonic(), bool(self._merged)
+        sync_s, self._offered_at = now - self._offered_at, now
+        if self._drift is not None:
+            merged = set(self._merged)
+            unmerged = {name: x for name, x in offered.items() if name not in merged}
+            self._drift.observe(self._full_sync, unmerged)
+            every = 1 + sum(x.nbytes for x in offered.values()) // _COMPARED_BYTES
+            is_due |= self._drift.has_changes and self._full_sync % every == 0
+        if is_due and self._review is None:
+            self._review = self.fetch(_MERGE_WAIT_SHARE * sync_s)
+
+    def _take(self, fetched: Fetched) -> None:
+        full_sync = self._full_sync_of(fetched.global_step)
+        # An older set lacks this learner's offer. Like that offer itself, it only undoes progress.
+        if full_sync >= self._full_sync:
+            means = self._merged_of(fetched).items()
+            self._write({k: x for k, x in means if not _are_equal(x, self._sound.get(k))})
+        if self._drift is not None and (names := self._drift.compare(full_sync, fetched.tensors)):
+            self._drift = None
+            patterns = sorted({_pattern_for(name) for name in names})
+            self._exchange.warn(
+                Reason.STATE_NOT_MERGED,
+                f"the buffers {some_of(names)} have drifted apart between the learners, and the "
+                f"final model will get only one learner's; to average them, add {patterns} to "
+                "merged_buffers or DILOCO_MERGED_BUFFERS on all learners",
+            )
 
     def _spoiled(self, tensors: Tensors) -> list[str]:
         return newly_non_finite(float_arrays(tensors), float_arrays(self._sound))
@@ -191,8 +273,11 @@ class BufferSync:
         return tensors
 
     def _current_full_sync(self) -> int:
+        return self._full_sync_of(self._exchange.core.global_step)
+
+    def _full_sync_of(self, global_step: int) -> int:
         assert self._exchange.layout is not None, "joined"
-        return self._exchange.core.global_step // self._exchange.layout.num_fragments
+        return global_step // self._exchange.layout.num_fragments
 
     def _notify(self) -> None:
         with contextlib.suppress(RuntimeError):  # the event loop has ended
@@ -241,7 +326,7 @@ class BufferSync:
                 self._is_closed = True
             while self._fetches:
                 stopped = DilocoError(Reason.UNAVAILABLE, "the learner has stopped")
-                self._fetches.popleft().set_exception(self._exchange.failure or stopped)
+                self._fetches.popleft().future.set_exception(self._exchange.failure or stopped)
 
     async def flush(self, link: LearnerLink) -> None:
         """Before leaving: gives a pending offer a moment to arrive."""
@@ -259,15 +344,15 @@ class BufferSync:
             if offer is not None:
                 await self._send(link, offer)
             else:
-                tensors = await self._receive(link)
-                self._fetches.popleft().set_result(tensors)
+                fetched = await self._receive(link, self._fetches[0].merge_wait_s)
+                self._fetches.popleft().future.set_result(fetched)
         except DilocoError as error:
             # A learner does not join a complete run again.
             is_over = error.reason in REJOIN and self._exchange.connection.state is State.FINISHED
             if not is_fatal(error) and not is_over:
                 return False
             if offer is None:
-                self._fetches.popleft().set_exception(error)
+                self._fetches.popleft().future.set_exception(error)
             elif error.reason is not Reason.FENCED:
                 self._warn_once(error.reason, f"its buffers were refused: {error}")
         return True
@@ -276,7 +361,7 @@ class BufferSync:
         header, payload = buffers_pb2.BufferHeader(global_step=offer.global_step), b""
         if (tensors := offer.tensors) is not None:
             encoded = await link.runtime.offload(
-                lambda: encode_buffers(tensors, offer.global_step, self._omitted)
+                lambda: encode_buffers(tensors, offer.global_step, self._omitted, self._merged)
             )
             header, payload = encoded.header(), encoded.payload
         assert self._exchange.grant is not None, "joined"
@@ -285,18 +370,25 @@ class BufferSync:
             incarnation=incarnation_to(self._exchange.grant.incarnation),
             buffers=header,
             is_last=offer.is_last,
+            num_tokens=offer.num_tokens,
         )
         with if_implemented(self._warn_unimplemented):
-            await upload_buffers(link.transport, message, payload)
+            if not await upload_buffers(link.transport, message, payload) and self._merged:
+                self._warn_once(
+                    "not merged",
+                    "the synchronizer does not average merged_buffers, so all learners take those "
+                    "of one; upgrade the synchronizer",
+                )
 
-    async def _receive(self, link: LearnerLink) -> Tensors:
+    async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"
         run_id, found = self._exchange.grant.settings.run_id, None
         with if_implemented(self._warn_unimplemented):
-            found = await download_buffers(link.transport, run_id, self._learner_id)
-        return (
-            {} if found is None else (await link.runtime.offload(lambda: decode_buffers(found)))[0]
-        )
+            found = await download_buffers(link.transport, run_id, self._learner_id, merge_wait_s)
+        if found is None:
+            return Fetched({})
+        tensors, _ = await link.runtime.offload(lambda: decode_buffers(found))
+        return Fetched(tensors, found.global_step)
 
     def _warn_unimplemented(self) -> None:
         self._warn_once(
@@ -304,3 +396,13 @@ class BufferSync:
             "the synchronizer does not keep buffers, such as BatchNorm statistics: they stay "
             "this learner's own and are missing from exports; upgrade the synchronizer",
         )
+
+
+def _are_equal(tensor: torch.Tensor, other: torch.Tensor | None) -> bool:
+    return other is not None and tensor.dtype == other.dtype and torch.equal(tensor, other)
+
+
+def _pattern_for(name: str) -> str:
+    """Returns a pattern for a buffer and its like in other layers, such as ``*.running_mean``."""
+    path, _, own = name.rpartition(".")
+    return f"*.{own}" if path else own

@@ -35,8 +35,12 @@ def buffer_calls(transport: object) -> BufferTransport:
     return transport
 
 
-async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: bytes) -> None:
-    """Makes an offer, and sends its payload only if the synchronizer needs it."""
+async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: bytes) -> bool:
+    """Makes an offer, and sends its payload only if the synchronizer needs it.
+
+    Returns:
+        Whether the synchronizer averages merged buffers.
+    """
 
     async def requests(*, has_payload: bool) -> AsyncIterator[pb.OfferBuffersRequest]:
         first = pb.OfferBuffersRequest(header=offer)
@@ -46,15 +50,19 @@ async def upload_buffers(transport: object, offer: pb.BufferOffer, payload: byte
             yield chunk
 
     calls = buffer_calls(transport)
-    if (await calls.offer_buffers(requests(has_payload=False))).needs_payload:
+    response = await calls.offer_buffers(requests(has_payload=False))
+    if response.needs_payload:
         await calls.offer_buffers(requests(has_payload=True))
+    return response.merges
 
 
 async def download_buffers(
-    transport: object, run_id: str, learner_id: str = ""
+    transport: object, run_id: str, learner_id: str = "", merge_wait_s: float = 0.0
 ) -> BufferSet | None:
     """Returns the run's buffers, verified by digest; None if it holds none."""
-    request = pb.FetchBuffersRequest(run_id=run_id, learner_id=learner_id)
+    request = pb.FetchBuffersRequest(
+        run_id=run_id, learner_id=learner_id, merge_wait_seconds=merge_wait_s
+    )
     receiver, buffers = None, None
     async with contextlib.aclosing(buffer_calls(transport).fetch_buffers(request)) as responses:
         async for response in responses:

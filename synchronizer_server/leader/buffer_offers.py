@@ -22,21 +22,23 @@ async def handle_offer(
     offer: Offer,
     header: pb.BufferOffer,
     requests: AsyncIterator[pb.OfferBuffersRequest],
-) -> pb.OfferBuffersResponse:
-    """Handles an offer whose header has been read."""
+) -> bool:
+    """Handles an offer whose header has been read. Returns True if its payload is needed."""
     buffers = engine.buffers
     require_current(engine, offer.learner_id, offer.incarnation)
     digest, current = header.buffers.digest, buffers.current
-    if not digest or (current is not None and digest == current.digest):
-        if offer.is_last:
-            await buffers.accept(offer, None)
-        return pb.OfferBuffersResponse()
+    is_awaited = buffers.awaits(offer)
+    is_known = current is not None and digest == current.digest
+    if not digest or is_known or (is_awaited and not offer.num_tokens):
+        if offer.is_last or is_awaited or offer.num_tokens:
+            await buffers.accept(offer, current if is_known and offer.num_tokens else None)
+        return False
     # A seed or a last offer is not repeated, so it cannot rely on an upload that may yet fail.
-    may_skip = engine.core.state.seeded and not offer.is_last
-    if not buffers.wants(offer) or (may_skip and buffers.is_arriving(offer)):
-        return pb.OfferBuffersResponse()
+    may_skip = engine.core.state.seeded and not offer.is_last and not offer.num_tokens
+    if not (is_awaited or buffers.wants(offer)) or (may_skip and buffers.is_arriving(offer)):
+        return False
     if not header.has_payload:
-        return pb.OfferBuffersResponse(needs_payload=True)
+        return True
     receiver, upload = BufferReceiver(header.buffers), (offer, header.buffers.payload_bytes)
     with engine.limits.hold("offer", offer.learner_id, 1):
         if sum(num_bytes for _, num_bytes in (*buffers.uploads, upload)) > MAX_UPLOAD_BYTES:
@@ -50,7 +52,7 @@ async def handle_offer(
             await buffers.accept(offer, offered)
         finally:
             buffers.uploads.remove(upload)
-    return pb.OfferBuffersResponse()
+    return False
 
 
 async def _receive(

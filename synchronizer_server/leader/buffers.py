@@ -1,19 +1,28 @@
-"""Selects, stores and replicates the run's persistent buffers."""
+"""Selects, merges, stores and replicates the run's persistent buffers.
+
+The first offer of a full sync becomes the run's set at once. If it has merged buffers, the other
+learners' offers are averaged with it in memory, and the mean then replaces it. A failover during
+those moments therefore leaves a valid set.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.buffer_means import BufferMean
 from decoupled_diloco.storage.buffer_sets import BufferSet, newly_non_finite
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.leader.dependencies import Dependencies
 
 logger = logging.getLogger(__name__)
+
+MAX_MERGE_WAIT_S: Final = 60.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +33,17 @@ class Offer:
     incarnation: Incarnation
     global_step: int
     is_last: bool
+    num_tokens: int = 0
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Merge:
+    """A mean that still waits for offers. ``learners`` have made theirs."""
+
+    global_step: int
+    mean: BufferMean
+    learners: set[str] = dataclasses.field(default_factory=set)
+    closed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
 
 class PublishedBuffers:
@@ -42,6 +62,7 @@ class PublishedBuffers:
         self._deps = deps
         self._is_closed = is_closed
         self._lock = asyncio.Lock()
+        self._merge: _Merge | None = None
         self._log = ChangeLogger(logger)
         self.current: BufferSet | None = None
         self.uploads: list[tuple[Offer, int]] = []
@@ -73,13 +94,23 @@ class PublishedBuffers:
             return offer.global_step > current.global_step
         return self._full_syncs(offer.global_step) > self._full_syncs(current.global_step)
 
+    def awaits(self, offer: Offer) -> bool:
+        """Whether a mean is waiting for this offer."""
+        merge, state = self._merge, self._deps.core.state
+        if merge is None or offer.learner_id in merge.learners:
+            return False
+        steps, total = (merge.global_step, offer.global_step), state.settings.total_global_steps
+        # The final set is a mean of its own, even if the run ends within a full sync.
+        periods = {(self._full_syncs(step), 0 < total <= step) for step in steps}
+        return len(periods) == 1 and offer.global_step <= state.committed
+
     def is_arriving(self, offer: Offer) -> bool:
         """Whether another learner is already sending its set of the same full sync."""
         number = self._full_syncs(offer.global_step)
         return any(self._full_syncs(other.global_step) == number for other, _ in self.uploads)
 
     async def accept(self, offer: Offer, offered: BufferSet | None) -> None:
-        """Makes a set the current one, unless another offer came first.
+        """Makes a set the current one, or adds it to a mean, unless another offer came first.
 
         Args:
             offer: the offer.
@@ -89,30 +120,82 @@ class PublishedBuffers:
             DilocoError: MALFORMED; NON_FINITE where finite values would be replaced by NaN or
                 infinity; UNAVAILABLE where the store fails.
         """
-        # The served set must match the store even if the learner disconnects during the write.
-        work = asyncio.ensure_future(self._accept(offer, offered))
-        work.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.shield(work)
+        await _shielded(self._accept(offer, offered))
+
+    async def finish_merge(self, wait_s: float) -> None:
+        """Waits for the offers that a mean lacks, and closes it without those that are late.
+
+        Raises:
+            DilocoError: UNAVAILABLE where the store fails.
+        """
+        if (merge := self._merge) is None:
+            return
+        try:
+            async with asyncio.timeout(min(wait_s, MAX_MERGE_WAIT_S)):
+                await merge.closed.wait()
+        except TimeoutError:
+            await _shielded(self._give_up_on(merge))
+
+    async def _give_up_on(self, merge: _Merge) -> None:
+        async with self._lock:
+            if merge is self._merge:
+                await self._close_merge()
 
     async def _accept(self, offer: Offer, offered: BufferSet | None) -> None:
-        committer = self._deps.committer
         async with self._lock:
-            chosen = offered or self.current
-            if chosen is None or not self.wants(offer):
+            is_awaited = self.awaits(offer)
+            if not is_awaited and not self.wants(offer):
                 return
             if offered is not None:
                 await self._deps.tensors_runner.submit(lambda: self._check(offered))
-            if self._is_closed():
-                raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
-            kept = dataclasses.replace(chosen, global_step=offer.global_step)
-            try:
-                await committer.store_runner.submit(lambda: committer.store.keep_buffers(kept))
-            except DilocoError as error:
-                message = f"the buffers could not be stored: {error.message}"
-                self._log.log("buffers", str(error.reason), message, level=logging.WARNING)
-                raise DilocoError(Reason.UNAVAILABLE, message) from error
-            self._log.forget("buffers")
-            self._publish(kept)
+            if not is_awaited:
+                await self._close_merge()
+                await self._replace(offer, offered)
+            if self._merge is not None:
+                await self._add(self._merge, offer, offered)
+
+    async def _replace(self, offer: Offer, offered: BufferSet | None) -> None:
+        if (chosen := offered or self.current) is None:
+            return
+        kept = dataclasses.replace(chosen, global_step=offer.global_step)
+        await self._keep(kept)
+        if offered is not None and offer.num_tokens:
+            mean = await self._deps.tensors_runner.submit(lambda: BufferMean(kept))
+            self._merge = _Merge(global_step=offer.global_step, mean=mean)
+
+    async def _add(self, merge: _Merge, offer: Offer, offered: BufferSet | None) -> None:
+        roster = self._deps.core.state.roster
+        learner = roster.find(offer.learner_id)
+        if offered is not None and offer.num_tokens and learner and not learner.quarantine:
+            tokens = offer.num_tokens
+            await self._deps.tensors_runner.submit(lambda: merge.mean.add(offered, tokens))
+        merge.learners.add(offer.learner_id)
+        if all(x.learner_id in merge.learners for x in roster.taking_part()):
+            await self._close_merge()
+
+    async def _close_merge(self) -> None:
+        if (merge := self._merge) is None:
+            return
+        try:
+            mean = await self._deps.tensors_runner.submit(merge.mean.result)
+            if mean != self.current:
+                await self._keep(mean)
+        finally:
+            self._merge = None
+            merge.closed.set()
+
+    async def _keep(self, buffers: BufferSet) -> None:
+        committer = self._deps.committer
+        if self._is_closed():
+            raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again")
+        try:
+            await committer.store_runner.submit(lambda: committer.store.keep_buffers(buffers))
+        except DilocoError as error:
+            message = f"the buffers could not be stored: {error.message}"
+            self._log.log("buffers", str(error.reason), message, level=logging.WARNING)
+            raise DilocoError(Reason.UNAVAILABLE, message) from error
+        self._log.forget("buffers")
+        self._publish(buffers)
 
     def _check(self, offered: BufferSet) -> None:
         arrays = offered.float_arrays()
@@ -132,3 +215,10 @@ class PublishedBuffers:
 
     def _full_syncs(self, global_step: int) -> int:
         return global_step // max(self._deps.committer.updates.num_fragments, 1)
+
+
+async def _shielded(change: Coroutine[object, object, None]) -> None:
+    """The served set must match the store, even if the learner disconnects during the write."""
+    work = asyncio.ensure_future(change)
+    work.add_done_callback(lambda done: done.cancelled() or done.exception())
+    await asyncio.shield(work)

@@ -32,8 +32,10 @@ async def offer_buffers(
         incarnation=incarnation_from(header.incarnation),
         global_step=header.buffers.global_step,
         is_last=header.is_last,
+        num_tokens=header.num_tokens,
     )
-    return await handle_offer(engine, offer, header, requests)
+    needs_payload = await handle_offer(engine, offer, header, requests)
+    return pb.OfferBuffersResponse(needs_payload=needs_payload, merges=True)
 
 
 async def fetch_buffers(
@@ -42,7 +44,7 @@ async def fetch_buffers(
     """Yields the current set of buffers, or nothing if the run has none.
 
     Raises:
-        DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS.
+        DilocoError: RUN_MISMATCH, TOO_MANY_STREAMS, UNAVAILABLE.
     """
     run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
@@ -51,6 +53,8 @@ async def fetch_buffers(
         )
     learner_id = request.learner_id and check_id(request.learner_id, "learner_id")
     with engine.limits.hold("fetch", learner_id, MAX_PER_PEER if learner_id else MAX_OBSERVERS):
+        if learner_id and request.merge_wait_seconds > 0:
+            await engine.buffers.finish_merge(request.merge_wait_seconds)
         if (current := engine.buffers.current) is not None:
             for message in current.messages():
                 yield message

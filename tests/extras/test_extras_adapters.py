@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM, GPT2Config
 
+from learner_client.model.buffer_payloads import encode_buffers
 from tests.support.learner.published_kit import StoredRun, bits, run_export
 
 peft = pytest.importorskip("peft", reason="`make test-lowest` installs none")
@@ -109,3 +110,24 @@ def test_model_that_is_no_adapter_keeps_all_trained_tensors(tmp_path, kind):
     assert ("load_published" in output) == (kind != "asked for")
     trained = {name: x for name, x in model.named_parameters() if x.requires_grad}
     assert bits(load_file(tmp_path / "out/model.safetensors")) == bits(trained)
+
+
+def test_adapter_has_the_merged_buffers_and_statistics_of_its_base_model(tmp_path):
+    def base():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+        model.register_buffer("codebook", torch.zeros(2))
+        model.register_buffer("constant", torch.ones(2))
+        return model
+
+    model = peft.get_peft_model(base(), peft.LoraConfig(r=2, target_modules=["0"]))
+    model(torch.randn(8, 4))
+    model.codebook.add_(1)
+    run = StoredRun(tmp_path / "store", model, num_fragments=2)
+    buffers = encode_buffers(dict(model.named_buffers()), 0, merged=["base_model.model.codebook"])
+    run.store.keep_buffers(buffers)
+    run.store.close()
+    run_export(tmp_path / "store", tmp_path / "out")
+    assert "base_model.model.constant" not in load_file(tmp_path / "out/adapter_model.safetensors")
+    loaded = peft.PeftModel.from_pretrained(base(), tmp_path / "out")
+    assert bits(loaded.state_dict()) == bits(model.state_dict())

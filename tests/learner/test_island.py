@@ -14,7 +14,7 @@ from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job
-from tests.support.learner.published_kit import synchronizer
+from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
 from tests.support.synchronizer.fake_learner import until
@@ -264,6 +264,19 @@ def test_every_rank_takes_the_buffers_of_the_run(job, kind):
     with synchronizer() as fleet, Learner(model, learner_id="seeder", address=fleet.address):
         found = agreed(job.run(cases.join_with_buffers, kind, fleet.address))
     assert found == [model[1].running_mean.tolist(), 1]
+
+
+def test_buffers_that_only_other_ranks_hold_are_merged_and_exported(job, tmp_path):
+    with synchronizer(num_learners=1, total_global_steps=7) as fleet:
+        results = job.run(cases.train_with_buffers_by_rank, fleet.address)
+        found = exported(fleet.address, tmp_path)
+    assert agreed([names for names, _ in results]) == sorted(found.keys() - set(cases.OWN_BUFFERS))
+    for _, buffers in results:
+        assert all(bits({x: torch.tensor(y)})[x] == found[x] for x, y in buffers.items())
+    num_steps = results[0][1]["everywhere"][0]
+    assert num_steps > 0
+    assert results[3][1]["of_rank_3"] == [4 * num_steps] * 2
+    assert results[2][1]["of_ranks_1_and_2"] == [2 * num_steps] * 2
 
 
 def test_weights_loaded_after_joining_are_undone_and_reported_to_the_leader(job):

@@ -1,6 +1,6 @@
 """A model's persistent buffers as one payload, as it is sent and stored.
 
-Buffers are not merged and are not part of the layout. The run keeps one learner's set at a time.
+Buffers are not part of the layout. The run keeps one set at a time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _NAN_BYTES: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BufferSet:
-    """The persistent buffers of one learner at one moment.
+    """The persistent buffers of a model at one moment.
 
     Attributes:
         global_step: the learner's global step when they were copied.
@@ -65,15 +65,32 @@ class BufferSet:
         yield buffers_pb2.FetchBuffersResponse(header=self.header())
         yield from chunk_messages(buffers_pb2.FetchBuffersResponse, self.payload)
 
+    @property
+    def data_offset(self) -> int:
+        """Position in the payload at which the tensors begin."""
+        return 8 + int.from_bytes(self.payload[:8], "little")
+
+    def entries(self) -> dict[str, dict[str, Any]]:
+        """Returns ``dtype``, ``shape`` and ``data_offsets`` by name. The payload must be valid."""
+        header = json.loads(self.payload[8 : self.data_offset])
+        return {name: entry for name, entry in header.items() if name != "__metadata__"}
+
     def omitted(self) -> tuple[str, ...]:
         """Returns the names of the buffers that were left out.
 
         Raises:
             DilocoError: MALFORMED.
         """
+        return self._listed("omitted")
+
+    def merged(self) -> tuple[str, ...]:
+        """Returns the names of the buffers that are merged. Raises as `omitted`."""
+        return self._listed("merged")
+
+    def _listed(self, key: str) -> tuple[str, ...]:
         try:
-            header = json.loads(self.payload[8 : 8 + int.from_bytes(self.payload[:8], "little")])
-            names = json.loads((header.get("__metadata__") or {}).get("omitted", "[]"))
+            header = json.loads(self.payload[8 : self.data_offset])
+            names = json.loads((header.get("__metadata__") or {}).get(key, "[]"))
             return tuple(map(str, names))
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             raise not_safetensors(error) from error
@@ -85,6 +102,7 @@ class BufferSet:
             DilocoError: MALFORMED.
         """
         self.omitted()
+        self.merged()
         try:
             tensors = safetensors.deserialize(self.payload)  # type: ignore[no-untyped-call]
             arrays = {

@@ -63,8 +63,10 @@ class Hidden(Drifting):
 
 
 @contextlib.asynccontextmanager
-async def joined(model, optimizer, strategy="balanced", **options):
-    service = ScriptedSynchronizer(make_settings(codec_up="fp32", strategy=strategy))
+async def joined(model, optimizer, strategy="balanced", total_global_steps=0, **options):
+    service = ScriptedSynchronizer(
+        make_settings(codec_up="fp32", strategy=strategy, total_global_steps=total_global_steps)
+    )
     async with make_learner(
         service, model, optimizer=optimizer, tokens_per_step=1, **options
     ) as learner:
@@ -173,6 +175,50 @@ async def test_other_copies_keep_their_distance_from_the_weights(key):
         learner.wait_synced(0)
         assert torch.equal(fragment_of(model, service), published)
         torch.testing.assert_close(distances(), before, atol=1e-6, rtol=0)
+
+
+class AdamWScheduleFree(Optimizer):
+    """Has the state of its namesake: the parameters lie between ``z`` and the averaged weights."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            z = self.state[p].setdefault("z", p.clone())
+            z.sub_(p.grad, alpha=0.1)
+            p.lerp_(z, 0.25)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize("key", ["z", "ax", "anchor"])
+async def test_adopting_sets_evaluation_weights_and_at_the_end_all_copies(key, is_finished):
+    model = make_model()
+    optimizer = {
+        "z": AdamWScheduleFree,
+        "ax": lambda x: ASGD(x, t0=0),
+        "anchor": lambda x: Lookahead(SGD(x, 0.1)),
+    }[key](model.parameters())
+    async with joined(model, optimizer, total_global_steps=1 + (not is_finished)) as both:
+        learner, service = both
+        for _ in range(5):
+            descend(model, optimizer)
+        await publish(learner, service, 1)
+        learner.adopt_published()
+        assert learner.finished == is_finished
+    copies = torch.cat([optimizer.state[p][key].flatten() for p in model.parameters()])
+    assert torch.equal(copies, flat(model)) == (is_finished or key != "anchor")
+
+
+async def test_adopting_keeps_an_average_that_the_loop_owns():
+    model = make_model()
+    optimizer = SGD(model.parameters(), 0.1)
+    averages = {p: p.detach() + 1 for p in model.parameters()}
+    async with joined(model, optimizer, weight_copies=averages, total_global_steps=1) as both:
+        await publish(*both, 1)
+        both[0].adopt_published()
+    torch.testing.assert_close(torch.cat([x.flatten() for x in averages.values()]), flat(model) + 1)
 
 
 async def test_moments_of_an_unknown_optimizer_are_not_weight_copies():

@@ -31,6 +31,7 @@ from learner_client.island.ranks import Ranks
 from learner_client.island.shard_copies import ShardCopies
 from learner_client.model.tensors import local_tensor
 from tests.support.learner.fake_cuda import fake_cuda
+from tests.support.learner.published_kit import fused_model
 
 TOKENS = torch.arange(7)
 now = SimpleNamespace()
@@ -355,6 +356,30 @@ def join_with_buffers(kind: str, address: str) -> list:
     model[1].running_mean.fill_(dist.get_rank())
     with Island(wrapped, learner_id="island", address=address):
         return [model[1].running_mean.tolist(), model[1].num_batches_tracked.item()]
+
+
+OWN_BUFFERS = {"of_ranks_1_and_2": (1, 2), "of_rank_3": (3,)}
+
+
+def train_with_buffers_by_rank(address: str) -> list:
+    """Trains a fused FSDP2 model to the end; returns the names that all ranks save, and buffers."""
+    rank, model = dist.get_rank(), fully_shard(fused_model(), mesh=mesh(4))
+    model.register_buffer("everywhere", DTensor.from_local(torch.zeros(2), mesh(4)))
+    for name, ranks in OWN_BUFFERS.items():
+        if rank in ranks:
+            model.register_buffer(name, torch.zeros(2))
+    optimizer = torch.optim.ASGD(model.parameters(), t0=0)
+    options = {"learner_id": "island", "address": address, "merged_buffers": ["of_*", "everywhere"]}
+    with Island(model, optimizer, tokens_per_step=1, **options) as island:
+        while not island.finished:
+            for buffer in model.buffers():
+                local_tensor(buffer).add_(1 + rank)
+            model(torch.ones(2, 8)).sum().backward()
+            optimizer.step()
+        island.adopt_published()
+    assert all(whole(optimizer.state[p]["ax"]) == whole(p) for p in model.parameters())
+    buffers = {name: local_tensor(x).tolist() for name, x in model.named_buffers()}
+    return [sorted(model.state_dict().keys() - OWN_BUFFERS.keys()), buffers]
 
 
 # -- checkpoints ---------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 
@@ -10,15 +11,21 @@ import torch
 
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet
+from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import buffers_pb2 as pb
 from decoupled_diloco.values.versions import digest_of
-from learner_client.model.buffer_payloads import encode_buffers
+from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
 from tests.support.synchronizer import store_scenario
-from tests.support.synchronizer.fake_learner import PATIENCE_S, refusal, serving, until
+from tests.support.synchronizer.fake_learner import (
+    PATIENCE_S,
+    make_settings,
+    refusal,
+    serving,
+    until,
+)
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
 
 
@@ -27,7 +34,26 @@ def buffers(value: float, global_step: int, size: int = 2) -> BufferSet:
     return encode_buffers(tensors, global_step)
 
 
-async def offer(learner, offered: BufferSet, *, has_payload=True, header=None, is_last=False):
+def learned(value: float, global_step: int) -> BufferSet:
+    tensors = {"code": torch.tensor([value]), "own": torch.tensor([value])}
+    return encode_buffers(tensors, global_step, merged=["code"])
+
+
+def values(held: BufferSet) -> tuple[float, float]:
+    tensors, _ = decode_buffers(held)
+    return tensors["code"].item(), tensors["own"].item()
+
+
+async def fetched(learner, wait_s: float) -> tuple[float, float]:
+    request = pb.FetchBuffersRequest(learner_id=learner.learner_id, merge_wait_seconds=wait_s)
+    first, *rest = [x async for x in learner.fleet.stub.FetchBuffers(request, timeout=PATIENCE_S)]
+    receiver = BufferReceiver(first.header)
+    return values([receiver.add(x.chunk) for x in rest][-1])
+
+
+async def offer(
+    learner, offered: BufferSet, *, has_payload=True, header=None, is_last=False, num_tokens=0
+):
     """Makes one call; returns whether the payload is needed."""
     first = pb.BufferOffer(
         learner_id=learner.learner_id,
@@ -35,6 +61,7 @@ async def offer(learner, offered: BufferSet, *, has_payload=True, header=None, i
         buffers=header or offered.header(),
         is_last=is_last,
         has_payload=has_payload,
+        num_tokens=num_tokens,
     )
     chunks = chunk_messages(pb.OfferBuffersRequest, offered.payload if has_payload else b"")
     requests = iter([pb.OfferBuffersRequest(header=first), *chunks])
@@ -193,3 +220,56 @@ async def test_standby_of_an_earlier_release_is_sent_no_buffers():
         led.leader.send_buffers(buffers(1.0, 0))
         async with raw_stream(led.address, hello()) as call:
             assert [(await call.read()).WhichOneof("kind") for _ in range(2)] == ["run", "record"]
+
+
+@pytest.mark.asyncio
+async def test_merged_buffers_become_the_stored_mean_once_all_learners_have_offered():
+    store = MemoryStore()
+    async with at_step_nine(store=store) as (held, a, b):
+        await offer(a, learned(1.0, 8), num_tokens=1)
+        await offer(a, learned(9.0, 8), num_tokens=1)  # repeated after a lost answer
+        assert values(store.read_buffers()) == await fetched(a, 0) == (1.0, 1.0)
+        waiting = asyncio.ensure_future(fetched(a, PATIENCE_S))
+        await offer(b, learned(5.0, 9), num_tokens=3)
+        assert await waiting == values(store.read_buffers()) == (4.0, 1.0)
+        assert held.current.global_step == 8
+
+
+@pytest.mark.asyncio
+async def test_mean_that_was_served_does_not_change_for_a_late_offer():
+    async with at_step_nine() as (_, a, b):
+        await offer(a, learned(1.0, 9), num_tokens=1, is_last=True)
+        assert await fetched(a, 0.01) == (1.0, 1.0)
+        await offer(b, learned(5.0, 9), num_tokens=1, is_last=True)
+        assert await fetched(b, PATIENCE_S) == (1.0, 1.0)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["unmerged", "quarantined", "unchanged"])
+async def test_offer_that_adds_nothing_ends_the_wait_for_it(kind):
+    async with at_step_nine() as (_, a, b):
+        await offer(a, learned(1.0, 8), num_tokens=1)
+        if kind == "quarantined":
+            roster = a.fleet.engine.core.state.roster
+            roster.leave_out(roster.find("b"), "LOSS_DIVERGED")
+        offered = learned(1.0 if kind == "unchanged" else 5.0, 8)
+        await offer(b, offered, num_tokens=int(kind != "unmerged"))
+        assert await fetched(a, 2 * PATIENCE_S) == (1.0, 1.0)
+
+
+@pytest.mark.asyncio
+async def test_non_finite_offer_does_not_spoil_a_mean():
+    async with at_step_nine() as (_, a, b):
+        await offer(a, learned(1.0, 8), num_tokens=1)
+        error = await refusal(offer(b, learned(math.nan, 8), num_tokens=1))
+        assert error.reason is Reason.NON_FINITE
+        assert await fetched(a, 0.01) == (1.0, 1.0)
+
+
+@pytest.mark.asyncio
+async def test_final_mean_holds_no_earlier_offer_of_the_same_full_sync():
+    async with at_step_nine(settings=make_settings(total_global_steps=9)) as (_, a, b):
+        await offer(a, learned(100.0, 8), num_tokens=1)
+        await offer(b, learned(1.0, 9), num_tokens=1, is_last=True)
+        await offer(a, learned(3.0, 9), num_tokens=1, is_last=True)
+        assert await fetched(a, PATIENCE_S) == (2.0, 1.0)

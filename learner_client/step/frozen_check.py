@@ -1,0 +1,81 @@
+"""Warns of frozen parameters that change although the run does not hold them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout import Layout
+from learner_client.errors import some_of
+from learner_client.model.parameters import plain_name
+from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.state.exchange import Exchange
+
+_FIRST_CHECK: Final = 16
+_MIN_CHANGE: Final = 0.02
+"""Relative to the weights. It is above the rounding of bf16, which unmerging an adapter leaves."""
+
+
+class FrozenCheck:
+    """Finds learned state among the frozen parameters, such as a codebook or averaged weights.
+
+    It reads samples at the first inner step, and then at ever longer intervals.
+
+    Args:
+        model: the model, or rank 0's part of it; None turns the check off.
+        exchange: receives the warning.
+    """
+
+    def __init__(self, model: nn.Module | None, exchange: Exchange) -> None:
+        self._model = model
+        self._exchange = exchange
+        self._names: set[str] = set()
+        self._first: dict[str, Tensor] = {}
+        self._num_steps = 0
+
+    def watch(self, names: Iterable[str]) -> None:
+        """Names the frozen parameters that are meant to be equal on all learners."""
+        self._names = set(names)
+
+    def on_step(self, layout: Layout) -> None:
+        """Warns, at most once, if parameters outside the layout have changed."""
+        self._num_steps += 1
+        if self._num_steps == 1:
+            self._names -= {spec.name for spec in layout.tensors}
+            self._first = self._samples()
+        elif self._num_steps >= _FIRST_CHECK and self._num_steps.bit_count() == 1:
+            now = self._samples()
+            if names := [name for name, x in self._first.items() if _differ(x, now.get(name, x))]:
+                self._names, self._first = set(), {}
+                self._exchange.warn(
+                    Reason.STATE_NOT_MERGED,
+                    f"the frozen parameters {some_of(names)} change in training, but the run does "
+                    "not merge, save or export them; begin the run with "
+                    'frozen_weights="shared", or make them buffers and name them in merged_buffers',
+                )
+
+    def _samples(self) -> dict[str, Tensor]:
+        if self._model is None or not self._names:
+            return {}
+        return {
+            plain_name(name): sample_of(local_tensor(parameter)).to("cpu", torch.float32, copy=True)
+            for name, parameter in self._model.named_parameters()
+            if plain_name(name) in self._names and _is_readable(parameter)
+        }
+
+
+def _is_readable(parameter: Tensor) -> bool:
+    """Quantized, sparse and offloaded weights are not."""
+    if not parameter.is_floating_point() or parameter.is_meta or parameter.dtype.itemsize < 2:
+        return False
+    local = local_tensor(parameter)
+    is_dense = type(local) is Tensor and local.layout is torch.strided
+    return is_dense and local.untyped_storage().nbytes() > 0
+
+
+def _differ(first: Tensor, now: Tensor) -> bool:
+    return first.shape == now.shape and bool((now - first).norm() > _MIN_CHANGE * first.norm())
