@@ -38,8 +38,8 @@ PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/pro
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-release-integrations test-services test-lowest test-newest \
-	storm load fuzz docs test-containers test-k8s
+RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers \
+	test-lowest test-newest storm load fuzz docs test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
 
@@ -60,6 +60,7 @@ help:
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; needs TORCH=cuda'
+	@echo 'make test-trainers   from a wheel, torchtitan, TRL on distilgpt2 and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
@@ -123,6 +124,24 @@ TEST_DEVICE ?= cuda
 test-gpu: $(STAMP)
 	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes \
 		tests/gpu tests/learner/model/test_parameters.py::test_a_gpu_capture_is_unaffected_by_the_next_step $(ARGS)
+
+.make/trainers-%/.installed: $(STAMP) requirements-%.lock scripts/integrations_environment.py
+	@$(BIN)/python scripts/integrations_environment.py --venv $(@D) --layer $*
+	@touch $@
+
+# Each layer gets a new wheel of this tree, which the programs that the tests start then import.
+.PHONY: trainer-environments test-trainers
+trainer-environments: .make/trainers-integrations/.installed .make/trainers-torchtitan/.installed
+	@rm -rf .make/wheel
+	@$(BIN)/python -m build --no-isolation --outdir .make/wheel > .make/wheel.log
+	@for layer in $(^D); do \
+		"$$layer/bin/python" -m pip install -qq --no-deps --force-reinstall .make/wheel/*.whl; done
+
+test-trainers: trainer-environments
+	@$(PYTEST_ENV) .make/trainers-integrations/bin/python $(PYTEST) -n 0 \
+		tests/trainers/test_nanogpt.py tests/trainers/test_trl.py $(ARGS)
+	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
+		tests/trainers/test_torchtitan.py $(ARGS)
 
 .PHONY: test-services
 test-services: $(STAMP)

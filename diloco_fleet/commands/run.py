@@ -83,14 +83,14 @@ _DECLARED_HERE = ("run_id", "num_learners", "total_global_steps", "trainer_json"
 _FLEET_FLAGS = (
     *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
     *("redis", "standby", "shards", "owners", "device", "evaluate_every", "port", "tracker"),
-    *("gpus_per_learner", "checkpoints", "checkpoint_every_s", "snapshots"),
+    *("integration", "gpus_per_learner", "checkpoints", "checkpoint_every_s", "snapshots"),
     *("step_timeout_s", "stop_timeout_s", "fail_if_ended_early"),
 )
 
 _HELP_GROUPS = {
     "Main options": (
         *("num_learners", "total_global_steps", "run_id", "run_dir", "resume", "config"),
-        *("device", "gpus_per_learner"),
+        *("integration", "device", "gpus_per_learner"),
     ),
     "Shipped trainer (without a COMMAND)": (
         *("preset", *CORPUS_FLAGS, "batch_size", "sequence_length", "learning_rate"),

@@ -31,6 +31,7 @@ from diloco_fleet.local.user_command import (
     num_ranks,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, shard_name
+from learner_client.integrations.launching import integration_variables
 from learner_client.integrations.trackers import check_trackers
 from learner_client.train.own_command import torchrun_stop_variable
 
@@ -199,6 +200,7 @@ class _Planner:
                 **self.learner_variables(index, address),
                 f"{ENV_PREFIX}RUN_ID": self.resolved.run.value.run_id,
                 f"{ENV_PREFIX}JOURNAL": str(journal),
+                **integration_variables(fleet.integration, environ),
                 **gpus,
                 **TORCHRUN_VARIABLES,
                 **torchrun_stop_variable(fleet.time_to_save_s, environ),

@@ -267,7 +267,10 @@ class Process:
             self._failures.clear()
             return ""
         if exit_code == EXIT_OK:
-            return "without joining the fleet; it must enter a Learner or Island, or use a callback"
+            return (
+                "without joining the fleet; it must enter a Learner or Island, use a callback, or "
+                "run the trainer that --integration names"
+            )
         if progress.finished:
             return "after the run was complete"
         failure = (exit_code, progress.num_steps)

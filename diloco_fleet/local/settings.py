@@ -32,11 +32,14 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
 from learner_client.config.command_line import split_command
-from learner_client.config.settings import RECOVER_MODES
+from learner_client.config.settings import INTEGRATION_HELP, RECOVER_MODES, check_integration
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
+
+COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory")
+"""Settings of the fleet that describe a user's command."""
 
 _EXIT_S: Final = 5.0
 """Time for a learner and its launcher to exit once the learner's stop timeout is over."""
@@ -53,6 +56,7 @@ class FleetSettings:
     command: tuple[str, ...] = setting(
         (), "program and arguments of every learner, as given after --; unset: shipped trainer"
     )
+    integration: str = choice("", INTEGRATION_HELP)
     directory: Path | None = setting(
         None, "working directory of the command; unset uses the directory in which the run began"
     )
@@ -165,6 +169,7 @@ class FleetSettings:
                 Reason.CONFIG_INVALID,
                 f"recover is {self.recover!r}; use one of {', '.join(RECOVER_MODES)}",
             )
+        check_integration(self.integration)
         if self.tape not in TAPE_LEVELS:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"tape is {self.tape!r}; use one of {', '.join(TAPE_LEVELS)}"
@@ -479,7 +484,7 @@ def _load_fleet(sources: _Sources) -> Loaded[FleetSettings]:
         _refuse_trainer_settings(fleet, sources)
         value = dataclasses.replace(value, directory=(value.directory or Path()).absolute())
         return dataclasses.replace(fleet, value=value)
-    for name in ("gpus_per_learner", "directory"):
+    for name in COMMAND_ONLY:
         if getattr(fleet.value, name):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,

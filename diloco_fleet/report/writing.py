@@ -7,7 +7,7 @@ import shlex
 from typing import Final
 
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.local.settings import TRAINER_ONLY, Resolved, resolve
+from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve
 from diloco_fleet.report.figures import Report, compute_report, training_losses
 from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
@@ -69,7 +69,7 @@ def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:
     for name in ("directory", "checkpoints", "snapshots"):
         location = getattr(resolved.fleet.value, name)
         fleet[name] = location and str(location)
-    for name in TRAINER_ONLY if resolved.command else ("command", "directory", "gpus_per_learner"):
+    for name in TRAINER_ONLY if resolved.command else ("command", *COMMAND_ONLY):
         del fleet[name]
     return settings
 

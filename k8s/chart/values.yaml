@@ -4,6 +4,8 @@
 image: ""
 # The learners' command, as a list of words or one line. Without it they run the shipped trainer.
 command: []
+# huggingface, trl, lightning or torchtitan: the command's trainer joins without a change to the script.
+integration: ""
 # The number of learners, with role `all`.
 learners: 2
 

@@ -17,6 +17,12 @@ from learner_client.config.addresses import read_addresses
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 """Values of ``recover``. See ``Learner``."""
 
+INTEGRATIONS: Final = ("huggingface", "trl", "lightning", "torchtitan")
+INTEGRATION_HELP: Final = (
+    "huggingface, trl, lightning or torchtitan: the command's trainer joins without a change to "
+    "the script, on its share of the data and with its own output folders"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSettings(SecuritySettings):
@@ -116,6 +122,7 @@ class LearnerSettings(ClientSettings):
     command: str = setting(
         "", "your own command to run instead of the shipped trainer, quoted as for a shell"
     )
+    integration: str = choice("", INTEGRATION_HELP)
     learner_id_file: Path | None = setting(
         None,
         "file that stores the id if learner_id is empty, created with a new id if missing; "
@@ -147,6 +154,12 @@ class LearnerSettings(ClientSettings):
     def __post_init__(self) -> None:
         check_process(self.address, self.log_format)
         ClientSettings.__post_init__(self)  # super() does not work in a dataclass with slots.
+        check_integration(self.integration)
+        if self.integration and not self.command.strip():
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                'integration needs a command, as in: --command "python train.py"',
+            )
         _check_range("data_cache_mb", self.data_cache_mb, 1, 1e7)
         _check_range("threads", self.threads, 0, 4096)
         _check_range("join_timeout_s", self.join_timeout_s, 0.1, 1e6)
@@ -199,6 +212,20 @@ def check_process(address: str, log_format: str) -> None:
     read_addresses(address)
     if log_format not in ("text", "json"):
         raise UsageError(Reason.CONFIG_INVALID, f"log_format is {log_format!r}; one of text, json")
+
+
+def check_integration(integration: str) -> None:
+    """Validates the name of a trainer's library, which may be empty.
+
+    Raises:
+        UsageError: CONFIG_INVALID.
+    """
+    if integration and integration not in INTEGRATIONS:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"integration is {integration!r}; one of {', '.join(INTEGRATIONS)}. A loop of your own "
+            "needs none, and enters a Learner or Island instead",
+        )
 
 
 def check_connections(connections: int) -> None:

@@ -16,9 +16,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client import Island, Learner, OptimizerState
+from learner_client import Island, Learner, OptimizerState, wait_for_settings
+from learner_client.config.environment import read_environment
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
+from learner_client.island.ranks import Ranks
+from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
 
@@ -33,6 +36,8 @@ class LearnerCallback:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
         stretch_schedule: whether to stretch a finite learning-rate schedule to the run's length. If
             False, the schedule keeps its length but still follows the fleet's progress.
+        split_data: whether to train on this learner's share of the training data, which must then
+            be the same for all learners. An epoch becomes one pass over the share.
         **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
             ``DILOCO_*`` variables. ``recover`` is ``peer`` if neither sets it.
 
@@ -47,10 +52,12 @@ class LearnerCallback:
         *,
         learner_id: str | None = None,
         stretch_schedule: bool = True,
+        split_data: bool = False,
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
         self._stretch_schedule = stretch_schedule
+        self._split_data = split_data
         self._learner: Learner | Island | None = None
         self._joined = contextlib.ExitStack()
 
@@ -80,18 +87,31 @@ class LearnerCallback:
         self._joined.__exit__(kind, error, trace)
 
     def _join(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], *, is_resumed: bool, **usual: str
+        self,
+        parts: Sequence[nn.Module],
+        optimizers: Sequence[Optimizer],
+        *,
+        is_resumed: bool,
+        data_parallel: tuple[int, int] | None = None,
+        **usual: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
-        """Joins the run. Arguments and environment variables override the ``usual`` options."""
+        """Joins the run. Arguments and environment variables override the ``usual`` options.
+
+        ``parts`` holds the model, or this rank's pipeline stages.
+        """
         # A trainer may restart after an exception without notifying callbacks.
         self._joined.close()
+        model: Any = parts[0] if len(parts) == 1 else parts
         options = {"inner_state": OptimizerState(model, optimizers), **self._options}
         environ = os.environ if options.get("environ") is None else options["environ"]
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
         learner: Learner | Island
-        if dist.is_initialized() and dist.get_world_size() > 1:
+        is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
+        if is_sharded or _has_several_ranks():
+            if data_parallel is not None and data_parallel[1] != dist.get_world_size():
+                options.setdefault("data_parallel", data_parallel)
             learner = Island(model, **options)
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
@@ -108,6 +128,25 @@ class LearnerCallback:
         self._global_step = self._learner.global_step
         self._progress = self._global_step * self._round_steps
         self._schedules: list[tuple[FleetSchedule, float]] = []
+
+    def _fetch_num_learners(self) -> int:
+        """Returns the run's number of learners before joining. All ranks must call it."""
+        options = self._options
+
+        def fetch() -> int:
+            run = local_settings(options.get("mode", "fleet"), options.get("settings"))
+            if run is None:
+                defaults = read_environment(options.get("environ") or os.environ)
+                run = wait_for_settings(
+                    options.get("address") or defaults.required("address"),
+                    timeout_s=options.get("join_timeout_s", 300.0),
+                    security=options.get("security") or defaults.security(),
+                )
+            return run.num_learners
+
+        if _has_several_ranks():  # Only rank 0 has credentials.
+            return Ranks(options.get("rank_timeout_s", 1800.0)).on_root(fetch, may_wait=True)
+        return fetch()
 
     def _drive_scheduler(
         self, scheduler: LRScheduler, span: Span | None, *, period: float = 1
@@ -161,3 +200,7 @@ class LearnerCallback:
             self._global_step, self._progress = global_step, reached
         for schedule, period in self._schedules:
             schedule.follow(self._progress / period)
+
+
+def _has_several_ranks() -> bool:
+    return dist.is_initialized() and dist.get_world_size() > 1

@@ -4,12 +4,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
+import inspect
 import logging
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate.utils import parse_flag_from_env
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from torch.distributed.fsdp import FullyShardedDataParallel
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -17,6 +22,7 @@ from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.position import continuing
 from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.splitting import share_of
 
 _LOG = logging.getLogger(__name__)
 
@@ -35,6 +41,32 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     """
 
     splits_batches = True
+    _loader_of: Callable[[int, int], Any] | None = None
+
+    def on_init_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Prepares to split the data of the Trainer that is being created."""
+        # No hook receives the Trainer or runs before it plans its epochs by the loader's length.
+        frame = inspect.currentframe() if self._split_data else None
+        while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+            frame = frame.f_back
+        if frame is not None:
+            self._split_loader_of(frame.f_locals["self"])
+
+    @contextlib.contextmanager
+    def added_to(self, trainer: Trainer) -> Iterator[None]:
+        """Adds the callback to an existing Trainer until the block ends."""
+        make_loader = trainer.get_train_dataloader
+        # Callbacks that report to trackers must find the fleet's figures in the log.
+        trainer.callback_handler.callbacks.insert(0, self)
+        if self._split_data:
+            self._split_loader_of(trainer)
+        try:
+            yield
+        finally:
+            trainer.get_train_dataloader = make_loader
+            trainer.remove_callback(self)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -42,13 +74,17 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         """Joins the run and writes the published parameters into the model.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP or an unsupported data setup.
+            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP1 or an unsupported data setup.
         """
-        if _shards_parameters(args):
+        if _hides_parameters(args, kwargs.get("model")):
             raise _conflict(
-                "the Trainer's DeepSpeed, FSDP and Megatron-LM are not supported, whether its "
-                "arguments or `accelerate launch` turn them on; use DDP, or FSDP2 in a loop of "
-                "your own (examples/titan_loop.py)"
+                "the Trainer's DeepSpeed, FSDP1 and Megatron-LM are not supported, whether its "
+                "arguments or `accelerate launch` turn them on; use DDP or FSDP2"
+            )
+        if self._split_data and self._loader_of is None:
+            raise _conflict(
+                "split_data needs the callback before training starts; pass it to the Trainer's "
+                "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
             )
         is_resumed = state.global_step > 0
         data = kwargs["train_dataloader"].dataset
@@ -62,15 +98,19 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._loss: float | None = None
         optimizer = kwargs["optimizer"]
         # With save_only_model, a checkpoint has no optimizer state.
-        self._join(kwargs["model"], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
+        self._join([kwargs["model"]], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
         run = self.learner.settings
         if run.data_mode == "leases":
             self._joined.close()
             raise _conflict("the Trainer chooses its samples itself; serve data_mode = shards")
-        if run.num_learners > 1 and not is_stream and args.data_seed is None:
+        if self._loader_of is not None:
+            _become(
+                kwargs["train_dataloader"], self._loader_of(self.learner.shard, run.num_learners)
+            )
+        elif run.num_learners > 1 and not is_stream and args.data_seed is None:
             _LOG.warning(
-                "Trainers with the same data and seed train on the same batches; give each "
-                "learner a ShardedStream, data of its own, or its own data_seed"
+                "Trainers with the same data and seed train on the same batches; pass "
+                "split_data=True, or give each learner data of its own"
             )
         if not (is_resumed or args.ignore_data_skip):
             self._continue_data(kwargs["train_dataloader"], args)
@@ -92,8 +132,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "the Trainer counts no tokens, so this learner would have no weight; set "
                 "model.main_input_name to the key of a batch that holds them"
             )
-        # The Trainer has already summed over its ranks, and an island would sum again.
-        num_tokens = self._tokens_seen - before if args.process_index == 0 else 0
+        # The Trainer has summed over all ranks, also over those that share a batch. An island sums
+        # again over its data-parallel ranks, so only the first passes the tokens.
+        (index, count), num_learners = self.learner.rank_shard, self.learner.settings.num_learners
+        num_copies = args.world_size * num_learners // count
+        num_tokens = (self._tokens_seen - before) // num_copies if index < num_learners else 0
         if self._step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
@@ -122,6 +165,22 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
 
+    def _split_loader_of(self, trainer: Trainer) -> None:
+        """Gives the Trainer the loader of shard 0, until the join tells the learner's shard."""
+        make_loader = trainer.get_train_dataloader
+
+        def loader_of(shard: int, num_shards: int) -> Any:
+            whole = trainer.train_dataset
+            trainer.train_dataset = share_of(whole, shard, num_shards)
+            try:
+                return make_loader()
+            finally:
+                trainer.train_dataset = whole
+
+        num_learners = functools.cache(self._fetch_num_learners)
+        trainer.get_train_dataloader = lambda: loader_of(0, num_learners())
+        self._loader_of = loader_of
+
     def _continue_data(self, loader: Any, args: TrainingArguments) -> None:
         position = continuing(
             getattr(loader, "base_dataloader", loader),  # Accelerate wraps the loader.
@@ -132,11 +191,18 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._joined.enter_context(position)
 
 
-def _shards_parameters(args: TrainingArguments) -> bool:
-    """Whether the arguments or the variables of ``accelerate launch`` shard the parameters."""
-    backends = ("DEEPSPEED", "FSDP", "MEGATRON_LM")
-    return bool(args.deepspeed or args.deepspeed_plugin or args.fsdp) or any(
-        parse_flag_from_env(f"ACCELERATE_USE_{name}") for name in backends
+def _become(loader: Any, other: Any) -> None:
+    """Turns the loader that the Trainer already holds into another of the same kind and length."""
+    vars(loader).update(vars(other))
+
+
+def _hides_parameters(args: TrainingArguments, model: Any) -> bool:
+    """Whether the arguments or ``accelerate launch`` keep the parameters outside the model."""
+    return (
+        bool(args.deepspeed or args.deepspeed_plugin)
+        or bool(args.fsdp and args.fsdp_config.get("xla"))
+        or any(parse_flag_from_env(f"ACCELERATE_USE_{x}") for x in ("DEEPSPEED", "MEGATRON_LM"))
+        or isinstance(model, FullyShardedDataParallel)
     )
 
 

@@ -4,22 +4,21 @@
 
 from __future__ import annotations
 
+import importlib
 import math
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import BaseFinetuning
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 from lightning.pytorch.utilities.data import extract_batch_size
-from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from decoupled_diloco.errors import EXIT_DRAINED, Reason, UsageError
 from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.position import continuing
 from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.splitting import loader_of_share
 
 
 class DilocoCallback(LearnerCallback, Callback):
@@ -41,6 +40,8 @@ class DilocoCallback(LearnerCallback, Callback):
         **options: see `LearnerCallback`.
     """
 
+    _package: ClassVar[str] = "lightning.pytorch"
+
     def __init__(
         self,
         *,
@@ -57,24 +58,33 @@ class DilocoCallback(LearnerCallback, Callback):
         Raises:
             UsageError: ``CONFIG_CONFLICT``.
         """
-        strategy = trainer.strategy
-        is_plain = isinstance(strategy, SingleDeviceStrategy | DDPStrategy)
-        if stage == "fit" and (not is_plain or isinstance(strategy, DeepSpeedStrategy)):
+        strategy, kinds = trainer.strategy, self._module("strategies")
+        supported = kinds.SingleDeviceStrategy, kinds.DDPStrategy, kinds.ModelParallelStrategy
+        is_supported = isinstance(strategy, supported)
+        if stage == "fit" and (not is_supported or isinstance(strategy, kinds.DeepSpeedStrategy)):
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"{type(strategy).__name__} is not supported; use one device, DDP, or FSDP2 in a "
-                "loop of your own (examples/titan_loop.py)",
+                f"{type(strategy).__name__} is not supported; use one device, DDP, or FSDP2 "
+                "with ModelParallelStrategy",
             )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Joins the run and writes the published parameters into the module."""
-        unfreezes = any(isinstance(callback, BaseFinetuning) for callback in trainer.callbacks)
-        usual = {"frozen_weights": "shared"} if unfreezes else {}
+        finetuning = self._module("callbacks").BaseFinetuning
+        unfreezes = any(isinstance(callback, finetuning) for callback in trainer.callbacks)
+        usual: dict[str, Any] = {"frozen_weights": "shared"} if unfreezes else {}
+        if isinstance(trainer.strategy, self._module("strategies").ModelParallelStrategy):
+            place = trainer.strategy.distributed_sampler_kwargs
+            usual["data_parallel"] = place["rank"], place["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
-        self._join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
+        self._join([trainer.model], trainer.optimizers, is_resumed=is_resumed, **usual)
+        if self._split_data:
+            self._split_loaders_of(trainer)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continues the data, and takes control of the schedulers that Lightning has restored."""
+        if trainer.ckpt_path is not None and trainer.strategy.restore_checkpoint_after_setup:
+            self.learner.adopt_published()  # The checkpoint was loaded after the join.
         is_new = trainer.ckpt_path is None and not trainer.global_step
         if is_new and self.learner.settings.data_mode == "shards":
             self._continue_data(trainer)
@@ -137,18 +147,41 @@ class DilocoCallback(LearnerCallback, Callback):
         """
         self._joined.close()
         if trainer.received_sigterm:
-            raise SIGTERMException(EXIT_DRAINED)
+            raise self._module("utilities.exceptions").SIGTERMException(EXIT_DRAINED)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Leaves the run with the exception as the reason. SIGTERM ends with exit code 143."""
-        if isinstance(exception, SIGTERMException):
+        if isinstance(exception, self._module("utilities.exceptions").SIGTERMException):
             # Lightning's exit code is 0, which a launcher would take for a completed training.
             exception.code = EXIT_DRAINED
             if isinstance(self._learner, Island):  # All ranks are between batches, and can save.
                 self._learner.close("SIGTERM")
         self.__exit__(type(exception), exception, exception.__traceback__)
+
+    def _module(self, name: str) -> Any:
+        """Returns a module of the package that the trainer comes from."""
+        return importlib.import_module(f"{self._package}.{name}")
+
+    def _split_loaders_of(self, trainer: Trainer) -> None:
+        """Splits each training loader last, because Lightning rebuilds it for several ranks."""
+        learner, strategy = self.learner, trainer.strategy
+        if learner.settings.data_mode == "leases":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "the callback splits data by fixed shards; serve data_mode = shards, or take the "
+                "leased samples with FleetBatchSampler and without split_data",
+            )
+        process = strategy.process_dataloader
+
+        def split(loader: object) -> object:
+            if trainer.training:
+                loader = loader_of_share(loader, learner.shard, learner.settings.num_learners)
+            return process(loader)
+
+        strategy.process_dataloader = split
+        self._joined.callback(delattr, strategy, "process_dataloader")
 
     def _continue_data(self, trainer: Trainer) -> None:
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0

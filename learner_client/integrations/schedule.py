@@ -135,6 +135,10 @@ def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None)
     if "num_stable_steps" in known:
         cooldown = known["num_decay_steps"]
         return Span(warmup + max(known["num_stable_steps"], 0) + cooldown, warmup, cooldown)
+    if {"warmup_steps", "stable_steps", "decay_steps"} <= known.keys():
+        # torchtitan's decay is a ratio of the whole, so it stretches with the constant phase.
+        warmup = known["warmup_steps"]
+        return Span(warmup + known["stable_steps"] + known["decay_steps"] - 1, warmup)
     if trainer_steps is None or trainer_steps < 1:
         return None
     # Assume that any other function ends at the trainer's limit if it is still high halfway there

@@ -34,6 +34,7 @@ from decoupled_diloco.errors import (
 from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
+from learner_client.integrations.launching import integration_variables
 from learner_client.monitoring.attempt import Attempt, AttemptProgress, library_error_in
 from learner_client.train.rank_failures import Cause, Failure, failure_in, spans_machines
 
@@ -61,7 +62,8 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
         given: names of the settings that the user gave. They are passed on as variables.
 
     Raises:
-        UsageError: CONFIG_INVALID if the command cannot be started.
+        UsageError: CONFIG_INVALID if the command cannot be started, CONFIG_CONFLICT if it ends
+            without using the library that ``settings.integration`` names.
     """
     journal = settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
     attempt = Attempt(None, journal)
@@ -87,8 +89,16 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
         end_descendants(settings.stop_timeout_s + _EXIT_S)
     copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
     output = b"".join(lines.copy()).decode(errors="replace")
-    failure = failure_in(output, has_remote_ranks=spans_machines(command, variables))
-    result = exit_code_for(code, failure, attempt.progress(), is_stopped=stopped.is_set())
+    has_remote_ranks, progress = spans_machines(command, variables), attempt.progress()
+    failure = failure_in(output, has_remote_ranks=has_remote_ranks)
+    result = exit_code_for(code, failure, progress, is_stopped=stopped.is_set())
+    # Only the machine of rank 0 has a journal.
+    if result == EXIT_OK and settings.integration and not (progress.joined or has_remote_ranks):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the command ended without training with {settings.integration}, so it never joined "
+            "the run; name the library that it uses, and let it keep the inherited PYTHONPATH",
+        )
     if result == EXIT_USAGE:
         why = failure.error or f"code {code}"
         logger.error("the command failed, and a restart cannot help: %s", why)
@@ -130,6 +140,7 @@ def torchrun_stop_variable(stop_timeout_s: float, environ: Mapping[str, str]) ->
 
 def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, str]:
     variables = {**os.environ, **torchrun_stop_variable(settings.stop_timeout_s, os.environ)}
+    variables |= integration_variables(settings.integration, os.environ)
     if settings.recover != "params":
         # An empty variable turns checkpoints off, as in a pod whose run directory is temporary.
         folder = settings.run_dir.absolute() / "checkpoints"

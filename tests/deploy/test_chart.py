@@ -18,7 +18,7 @@ from decoupled_diloco.security.certificates import load_certificate
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.local.settings import resolve
-from learner_client.config.settings import EvaluatorSettings, LearnerSettings
+from learner_client.config.settings import INTEGRATIONS, EvaluatorSettings, LearnerSettings
 from learner_client.train.settings import TrainSettings
 from synchronizer_server.settings import ServerSettings
 from tests.support.deploy import k8s_checks, k8s_workload_checks
@@ -218,6 +218,12 @@ def test_the_chart_and_the_components_run_a_command_alike():
     assert differing - STATE_VARIABLES == {"PET_NPROC_PER_NODE", "DATACENTER", "DILOCO_PACE"}
 
 
+@pytest.mark.parametrize("name", INTEGRATIONS)
+def test_the_integration_reaches_the_learners(name):
+    [learner, _] = containers(render(command="python train.py", integration=name), "learner")
+    assert environment(learner)["DILOCO_INTEGRATION"] == name
+
+
 def test_every_word_of_a_command_reaches_the_script():
     words = ["python", "my train.py", '--note=it\'s "so"', "", "a,b", "$HOME", "x: #y", "ü"]
     resources = render(command=words)
@@ -261,6 +267,8 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         ({"command": ["python", "train.py", 1.10]}, "command"),
         (COMMAND | {"trainer": {"preset": "mini"}}, "trainer configures the shipped trainer"),
         ({"learner": {"gpus": 2}}, "give a command such as [torchrun, train.py]"),
+        ({"integration": "trl"}, "integration applies to your own script"),
+        (COMMAND | {"integration": "keras"}, "integration"),
         ({"command": ["python train.py"]}, "separate the words with commas"),
         ({"evaluator": {"uploadTo": "s3://bucket/model"}}, "set networkPolicy.allowHttps"),
         ({"evaluator": {"uploadTo": "bucket/model"}}, "such as s3://bucket/model"),

@@ -407,6 +407,7 @@ def test_an_image_is_made_of_what_the_dockerfile_copies_and_nothing_else() -> No
     [
         ({}, []),
         ({"LEARNER_COMMAND": "python train.py 'a b'"}, ["--data-mode=shards"]),
+        ({"LEARNER_COMMAND": "python a.py", "LEARNER_INTEGRATION": "trl"}, ["--data-mode=shards"]),
         ({"LEARNER_COMMAND": "python a.py", "DILOCO_DATA_MODE": "leases"}, ["--data-mode=leases"]),
     ],
 )
@@ -425,4 +426,6 @@ def test_two_variables_select_the_users_image_and_command(variables, data_mode) 
         assert found[name]["environment"]["DILOCO_COMMAND"] == variables.get("LEARNER_COMMAND", "")
     for name in ("learner", "learner-b"):
         assert found[name]["image"] == image.get("LEARNER_IMAGE", found["prepare"]["image"])
+        integration = found[name]["environment"]["DILOCO_INTEGRATION"]
+        assert integration == variables.get("LEARNER_INTEGRATION", "")
         assert "build" not in found[name], "`up --build` would overwrite the user's image"

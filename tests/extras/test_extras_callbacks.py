@@ -138,8 +138,9 @@ def test_setups_that_would_merge_wrongly_are_refused(serve, tmp_path):
     with pytest.raises(UsageError, match="DeepSpeed"):
         diloco.on_train_begin(trainer.args, trainer.state, trainer.control)
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
-    trainer = pl_trainer(diloco, strategy=pl.strategies.ModelParallelStrategy())
-    with pytest.raises(UsageError, match="ModelParallelStrategy"):
+    trainer = pl_trainer(diloco)
+    trainer._accelerator_connector.strategy = pl.strategies.FSDPStrategy()
+    with pytest.raises(UsageError, match="FSDPStrategy"):
         diloco.setup(trainer, Module(diloco), "fit")
 
 
@@ -279,7 +280,7 @@ def test_the_options_of_an_island_serve_one_that_has_shrunk_to_a_process():
     assert diloco.learner.finished
 
 
-@pytest.mark.parametrize("backend", ["DEEPSPEED", "FSDP", "MEGATRON_LM"])
+@pytest.mark.parametrize("backend", ["DEEPSPEED", "MEGATRON_LM"])
 def test_sharding_by_accelerate_launch_is_refused_before_joining(backend, tmp_path, monkeypatch):
     diloco = local(huggingface, 4)
     trainer = hf_trainer(tmp_path, diloco)

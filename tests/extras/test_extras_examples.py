@@ -44,7 +44,7 @@ def test_the_two_locks_fit_each_other():
     [
         ("huggingface_trainer", BATCH * (CONTEXT + 1)),
         pytest.param("lightning_trainer", BATCH * CONTEXT, marks=pytest.mark.release),
-        pytest.param("titan_loop", 2 * BATCH * CONTEXT, marks=pytest.mark.release),
+        pytest.param("distributed_checkpoints", 2 * BATCH * CONTEXT, marks=pytest.mark.release),
     ],
 )
 def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank, serve, tmp_path):
@@ -64,9 +64,10 @@ def test_a_process_and_an_island_end_with_the_same_model(name, tokens_of_a_rank,
 
 
 @pytest.mark.release
-def test_the_titan_loop_resumes_with_the_same_or_more_ranks(serve, tmp_path, capfd):
+def test_distributed_checkpoints_resume_with_the_same_or_more_ranks(serve, tmp_path, capfd):
     run = serve()
-    script = [EXAMPLES / "titan_loop.py", f"--address={run.address}", f"--output={tmp_path}"]
+    flags = [f"--address={run.address}", f"--output={tmp_path}"]
+    script = [EXAMPLES / "distributed_checkpoints.py", *flags]
 
     def newest() -> str:
         return max((path.name for path in tmp_path.glob("step-*")), default="")

@@ -112,6 +112,9 @@ env:
   - {name: PET_MASTER_ADDR, value: "{{ .job }}-0.learner"}
   {{- end }}
   - {name: DILOCO_COMMAND, value: {{ include "diloco.command" .root | toJson }}}
+  {{- with $v.integration }}
+  - {name: DILOCO_INTEGRATION, value: {{ . }}}
+  {{- end }}
   {{- end }}
 ports:
   - {name: metrics, containerPort: 8080}

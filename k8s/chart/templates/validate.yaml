@@ -3,6 +3,9 @@
 {{- if not $v.image }}
 {{- fail "image is required: an image that has this package and your script, as in --set image=registry.example.com/train:1" }}
 {{- end }}
+{{- if and $v.integration (not $v.command) }}
+{{- fail "integration applies to your own script; give a command such as [python, train.py], or remove it" }}
+{{- end }}
 {{- if and $v.command $v.trainer }}
 {{- fail "trainer configures the shipped trainer, which command replaces; remove one of them" }}
 {{- end }}

@@ -27,10 +27,10 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     "fleet": (
         "checkpoint_every_s", "checkpoints", "command", "corpus_format", "data", "data_cache_mb",
         "data_weights", "device", "directory", "drain_s", "evaluate_every", "fail_if_ended_early",
-        "finish_s", "gpus_per_learner", "held_out_data", "max_bad_fraction", "max_restarts",
-        "owners", "pace", "port", "recover", "redis", "restart", "restart_wait_s", "shards",
-        "slow_learner", "snapshots", "standby", "step_timeout_s", "stop_timeout_s", "tape",
-        "text_field", "token_dtype", "tracker",
+        "finish_s", "gpus_per_learner", "held_out_data", "integration", "max_bad_fraction",
+        "max_restarts", "owners", "pace", "port", "recover", "redis", "restart", "restart_wait_s",
+        "shards", "slow_learner", "snapshots", "standby", "step_timeout_s", "stop_timeout_s",
+        "tape", "text_field", "token_dtype", "tracker",
     ),
     "synchronizer": (
         "address", "advertise", "checkpoint_every", "denied_file", "drain_s", "durability",
@@ -44,10 +44,10 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     "learner": (
         "address", "check_batches", "checkpoint_every_s", "checkpoints", "command", "connections",
         "data_cache_mb", "device", "drained_exit_code", "fail_if_ended_early", "http_insecure",
-        "insecure", "join_timeout_s", "journal", "learner_id", "learner_id_file", "log_format",
-        "metrics_address", "pace", "recover", "resume_from", "run_dir", "run_id", "slow",
-        "snapshots", "step_timeout_s", "stop_timeout_s", "threads", "tls_ca", "tls_cert", "tls_key",
-        "tls_pool", "token_file", "tracker",
+        "insecure", "integration", "join_timeout_s", "journal", "learner_id", "learner_id_file",
+        "log_format", "metrics_address", "pace", "recover", "resume_from", "run_dir", "run_id",
+        "slow", "snapshots", "step_timeout_s", "stop_timeout_s", "threads", "tls_ca", "tls_cert",
+        "tls_key", "tls_pool", "token_file", "tracker",
     ),
     "evaluator": (
         "address", "device", "every", "insecure", "log_format", "max_tokens", "once", "run_dir",

@@ -49,6 +49,17 @@ def run(*arguments):
     assert result.exit_code == 0, result.output
 
 
+def test_the_integration_reaches_every_copy_and_survives_a_resume(plans, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", "src")
+    run("--name", "a", "--learners", "2", "--integration", "TRL", "--", PYTHON, "train.py")
+    run("--name", "a", "--resume")
+    for spec in (*plans[0].learners, *plans[1].learners):
+        startup, own = spec.environment["PYTHONPATH"].split(os.pathsep)
+        assert Path(startup, "sitecustomize.py").is_file()
+        assert (spec.environment["DILOCO_INTEGRATION"], own) == ("trl", "src")
+    assert plans[0].synchronizers[0].environment["PYTHONPATH"] == "src"
+
+
 def test_every_copy_gets_the_command_unparsed_and_its_own_variables(plans, tmp_path, monkeypatch):
     monkeypatch.setenv("DILOCO_ADDRESS", "127.0.0.1:1")
     monkeypatch.setenv("DILOCO_TLS_CA", "ca.pem")
@@ -164,6 +175,8 @@ def test_a_run_of_the_shipped_trainer_is_not_resumed_with_a_command(tmp_path):
         (["--step-timeout-s", "1e9", "--", PYTHON], "CONFIG_INVALID", "step_timeout_s"),
         (["--config", "f.toml", "--", PYTHON], "CONFIG_CONFLICT", "[trainer] preset"),
         (["--gpus-per-learner", "2"], "CONFIG_CONFLICT", "--gpus-per-learner needs a command"),
+        (["--integration", "trl"], "CONFIG_CONFLICT", "--integration needs a command"),
+        (["--integration", "keras", "--", PYTHON], "CONFIG_INVALID", "one of huggingface"),
         (["--", "no-such-program"], "CONFIG_INVALID", "'no-such-program' is not found"),
         (["--", "train.py", "x"], "CONFIG_INVALID", "-- python train.py x"),
         (["--", "python train.py"], "CONFIG_INVALID", "separate words"),

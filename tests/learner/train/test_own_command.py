@@ -88,6 +88,13 @@ def test_a_command_that_cannot_work_exits_with_64(start, capfd, command, message
 
 
 @pytest.mark.integration
+def test_a_command_that_never_uses_its_integration_does_not_succeed(start, capfd):
+    learner = start("learner_client", "train", command="true", learner_id="a", integration="trl")
+    assert learner.wait(60) == 64
+    assert "CONFIG_CONFLICT" in capfd.readouterr().err
+
+
+@pytest.mark.integration
 def test_the_command_gets_a_pooled_certificate_and_the_stop_signal(start, tmp_path):
     assert start("diloco_fleet", "certs", "fleet", "--learners=a=1").wait(60) == 0
     script = "trap 'exit 0' TERM; env > tmp; mv tmp variables; while sleep 0.05; do :; done"

@@ -1,4 +1,4 @@
-"""A loop as torchtitan builds it: meta device, FSDP2, accumulation, a stateful loader, DCP.
+"""A loop with distributed checkpoints: meta device, FSDP2, accumulation, a stateful loader.
 
 A single process runs as a learner, and a torchrun job as an island. With the same --output, it
 resumes from its newest checkpoint, even with a different number of ranks.

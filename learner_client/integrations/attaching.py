@@ -1,0 +1,177 @@
+"""Changes a trainer's library, so that an unchanged script trains as a learner.
+
+The ``attach_`` functions run while the library is still being imported. The modules of the
+callbacks import the library in turn, so they are imported only when training starts.
+"""
+
+# ruff: noqa: ANN401, PLC0415 - wrappers take whatever the library does, and import late
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import importlib
+import inspect
+import os
+import urllib.parse
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import PurePath
+from types import ModuleType
+from typing import Any, Final
+
+from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
+from decoupled_diloco.errors import Reason, UsageError
+
+_trained: Final[list[weakref.ref[object]]] = []
+"""The model that this process has trained in the run, once there is one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Settings:
+    split_data: bool = setting(True, "whether each learner takes a share of the script's data")
+
+
+def own_folder(folder: str | os.PathLike[str]) -> str:
+    """Returns this learner's subfolder of a path or URL, unless the path already lies in one."""
+    name = urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
+    is_own = not name or name in PurePath(folder).parts
+    return os.fspath(folder) if is_own else os.path.join(folder, name)
+
+
+def splits_data() -> bool:
+    """Reads ``DILOCO_SPLIT_DATA``, which learners with data of their own set to false.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` if the value is not a boolean.
+    """
+    given = {name: x for name, x in os.environ.items() if name == f"{ENV_PREFIX}SPLIT_DATA"}
+    return load_settings(_Settings, flags={}, environ=given).value.split_data
+
+
+def attach_training_arguments(module: ModuleType) -> None:
+    """Separates ``output_dir``, before the script can search it for a checkpoint."""
+
+    @_around(module.TrainingArguments, "__post_init__")
+    def _(post_init: Callable[..., None], args: Any) -> None:
+        post_init(args)
+        if args.push_to_hub and args.hub_model_id is None:  # The folder names the repository.
+            args.hub_model_id = os.path.basename(os.path.abspath(args.output_dir))
+        args.output_dir = own_folder(args.output_dir)
+
+
+def attach_hugging_face(module: ModuleType) -> None:
+    """Gives a Hugging Face ``Trainer``, or a subclass such as TRL's, a callback while it trains."""
+
+    @_around(module.Trainer, "train")
+    def _(train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        from learner_client.integrations.huggingface import DilocoCallback
+
+        if any(isinstance(x, DilocoCallback) for x in trainer.callback_handler.callbacks):
+            return train(trainer, *args, **kwargs)
+        _check_one_model(trainer.model)
+        with DilocoCallback(split_data=splits_data()) as diloco, diloco.added_to(trainer):
+            return train(trainer, *args, **kwargs)
+
+    @_around(module.Trainer, "_save")
+    def _(
+        save: Callable[..., None],
+        trainer: Any,
+        output_dir: str | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        # All learners write to a folder that the script names itself, and at the same moment.
+        is_writer = trainer.args.should_save
+        with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
+            save(trainer, output_dir, *args, **kwargs)
+
+
+def attach_lightning(package: ModuleType) -> None:
+    """Gives a Lightning ``Trainer`` a callback while it fits, and separates its folders."""
+    _separate(package.Trainer, "default_root_dir", default=os.getcwd)
+    _separate(package.callbacks.ModelCheckpoint, "dirpath")
+    _separate(package.callbacks.OnExceptionCheckpoint, "dirpath")
+    _separate(package.loggers.CSVLogger, "save_dir")
+    _separate(package.loggers.TensorBoardLogger, "save_dir")
+    tuners = package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder
+
+    @_around(package.Trainer, "fit")
+    def _(fit: Callable[..., None], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> None:
+        name = package.__name__.partition(".")[0]
+        callback = importlib.import_module(f"{__package__}.{name}").DilocoCallback
+        # `Tuner` calls `fit` for a search, and then restores the weights.
+        is_search = any(isinstance(x, tuners) and x._early_exit for x in trainer.callbacks)
+        if is_search or any(isinstance(x, callback) for x in trainer.callbacks):
+            return fit(trainer, model, *args, **kwargs)
+        _check_one_model(model)
+        diloco = callback(split_data=splits_data())
+        trainer.callbacks.insert(0, diloco)
+        try:
+            return fit(trainer, model, *args, **kwargs)
+        finally:
+            trainer.callbacks = [x for x in trainer.callbacks if x is not diloco]
+
+
+def attach_torchtitan(module: ModuleType) -> None:
+    """Makes every config that torchtitan reads from the command line build a learner."""
+
+    @_around(module.ConfigManager, "parse_args")
+    def _(parse_args: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        from learner_client.integrations.torchtitan import as_learner
+
+        return as_learner(parse_args(*args, **kwargs))
+
+
+def _around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replaces a method with the decorated function, whose first argument is the original."""
+
+    def replace(wrapper: Callable[..., Any]) -> None:
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def method(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        setattr(owner, name, method)
+
+    return replace
+
+
+def _separate(owner: type, argument: str, default: Callable[[], str | None] = lambda: None) -> None:
+    """Replaces a constructor's folder by this learner's subfolder."""
+
+    @_around(owner, "__init__")
+    def _(init: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        bound = inspect.signature(init).bind(*args, **kwargs)
+        if folder := bound.arguments.get(argument) or default():
+            bound.arguments[argument] = own_folder(folder)
+        init(*bound.args, **bound.kwargs)
+
+
+def _check_one_model(model: object) -> None:
+    """Refuses a second model, which the run would overwrite with the weights of the first."""
+    if not _trained:
+        _trained.append(weakref.ref(model))
+    elif _trained[0]() is not model:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "the script trains a second model, and a run holds only one; train each in a run of "
+            "its own, or drop the option `integration` and give one trainer a DilocoCallback",
+        )
+
+
+@contextlib.contextmanager
+def _locked(folder: str) -> Iterator[None]:
+    """Lets the learners of one machine write to a folder in turn."""
+    os.makedirs(folder, exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with contextlib.suppress(OSError):  # Some file systems have no locks.
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)

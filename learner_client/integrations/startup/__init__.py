@@ -1,0 +1,1 @@
+"""The folder that a launcher puts on ``PYTHONPATH`` for its option ``integration``."""

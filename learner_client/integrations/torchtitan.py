@@ -1,0 +1,262 @@
+"""Runs torchtitan as a learner, with an unchanged config. Needs the extra `torchtitan`.
+
+::
+
+    torchrun -m learner_client.integrations.torchtitan --module llama3 --config llama3_8b
+
+It takes the arguments of ``torchtitan.train``.
+"""
+
+# ruff: noqa: ANN401 - the overrides pass on whatever torchtitan gives them
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final
+
+import torchtitan.config.manager
+import torchtitan.train
+from datasets import Dataset, distributed
+from torch.distributed.checkpoint.api import CheckpointException
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.tools.logging import logger
+from torchtitan.trainer import Trainer
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.integrations.attaching import attach_torchtitan, own_folder, splits_data
+from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.splitting import share_of
+
+_MODEL: Final = "model"
+_LOADER: Final = "dataloader"
+_SCHEDULER: Final = "lr_scheduler"
+_ROUTING_BIAS: Final = ".expert_bias_E"
+"""Balances the experts. It is learned without gradients, and would differ between islands."""
+
+
+def as_learner(config: Any) -> Any:
+    """Changes a parsed config so that it builds a learner, with folders of its own."""
+    owner = type(config)._owner
+    if not issubclass(owner, FleetTrainer):
+        # A config may belong to a subclass of the trainer, whose overrides must stay.
+        type(config)._owner = type(owner.__name__, (FleetTrainer, owner), {})
+    config.dump_folder = own_folder(config.dump_folder)
+    if os.path.isabs(folder := config.checkpoint.folder) or "://" in folder:
+        config.checkpoint.folder = own_folder(folder)
+    return config
+
+
+class FleetTrainer(Trainer):
+    """Makes each step of a torchtitan trainer an inner step of an island."""
+
+    _island: _Membership
+
+    def train(self) -> None:
+        """Trains until the run is complete or the island is drained."""
+        with _Membership(self) as self._island:
+            # The stock method begins by loading a checkpoint, which must precede the join.
+            load = self.checkpointer.load
+            self.checkpointer.load = functools.partial(self._island.begin, load)
+            super().train()
+            self.checkpointer.maybe_wait_for_saving()
+
+    def should_continue_training(self) -> bool:
+        """Whether the island is to take another step."""
+        return not self._island.is_over and super().should_continue_training()
+
+    def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
+        """Counts the tokens of each batch."""
+        for inputs, labels in super().batch_generator(data_iterable):
+            self._island.num_tokens += int((labels != IGNORE_INDEX).sum())
+            yield inputs, labels
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """Takes torchtitan's step, and then ends the inner step."""
+        super().train_step(data_iterator)
+        self._island.end_step()
+
+
+class _Membership(LearnerCallback):
+    """One trainer's part in the run, from its checkpoint to its last step."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        super().__init__(split_data=splits_data())
+        self._trainer = trainer
+        dims = trainer.parallel_dims
+        mesh = dims.get_mesh("batch") if dims.dp_enabled else None
+        self._data_parallel = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+        self._loss: float | None = None
+        self.num_tokens = 0
+        self.is_over = False
+
+    def begin(self, load: Callable[..., bool], step: int = -1) -> bool:
+        """Loads torchtitan's checkpoint, joins, and continues the data and the schedule.
+
+        The weights are loaded before the join, so that they can seed a new run and never replace
+        those of a running one. The loader's state is loaded after it, which assigns the shard.
+        """
+        trainer = self._trainer
+        is_loaded = self._load_model_and_optimizer(functools.partial(load, step=step))
+        buffers = (name for part in trainer.model_parts for name, _ in part.named_buffers())
+        has_bias = any(name.endswith(_ROUTING_BIAS) for name in buffers)
+        # A peer's or the learner's own optimizer state is usually newer than torchtitan's.
+        self._join(
+            trainer.model_parts,
+            list(trainer.optimizers),
+            is_resumed=False,
+            data_parallel=self._data_parallel,
+            merged_buffers=f"*{_ROUTING_BIAS}" if has_bias else None,
+        )
+        learner = self.learner
+        if learner.settings.data_mode == "leases":
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "torchtitan chooses its samples itself; serve data_mode = shards",
+            )
+        self.is_over = learner.finished
+        if not self.is_over:
+            with learner.paused():
+                self._continue_data(functools.partial(load, step=step))
+        trainer.step = max(trainer.step, learner.local_step)
+        self._follow_run()
+        trainer.metrics_processor.log = functools.partial(self._log, trainer.metrics_processor.log)
+        return is_loaded
+
+    def end_step(self) -> None:
+        """Ends an inner step. After the last, torchtitan saves the published weights."""
+        trainer, training = self._trainer, self._trainer.config.training
+        num_tokens, loss, self.num_tokens, self._loss = self.num_tokens, self._loss, 0, None
+        self.is_over = self._step(num_tokens, loss, is_last=trainer.step >= training.steps)
+        if self.is_over and self.learner.finished:
+            training.steps = trainer.step
+        elif self.is_over:  # The checkpoint of a last step may hold only the model.
+            trainer.checkpointer.interval = 1
+
+    def _load_model_and_optimizer(self, load: Callable[[], bool]) -> bool:
+        try:
+            with self._loading(lambda name: name not in (_LOADER, _SCHEDULER)):
+                return load()
+        except CheckpointException:
+            if not self._trainer.config.checkpoint.last_save_model_only:
+                raise
+        # A run that was complete has been extended, or this island restarts after its last save.
+        logger.warning("The checkpoint is not complete, so only its model is loaded.")
+        with self._loading(lambda name: name == _MODEL):
+            return load()
+
+    def _continue_data(self, load: Callable[[], bool]) -> None:
+        """Builds the loader of this island's share, and moves it past the data it has trained."""
+        trainer = self._trainer
+        accumulated = trainer.gradient_accumulation_steps
+        per_step = accumulated * trainer.num_pipeline_parallel_microbatches
+        self._replace_loader(per_step)
+        position = 0
+        if trainer.step and _LOADER not in trainer.config.checkpoint.exclude_from_loading:
+            try:
+                with self._loading(lambda name: name == _LOADER):
+                    load()
+                position = trainer.step
+            except (CheckpointException, AssertionError):
+                logger.warning(
+                    "The checkpoint's data position belongs to another shard or number of ranks, "
+                    "so it is not used."
+                )
+                self._replace_loader(per_step)
+        if (num_steps := self.learner.local_step - position) > 0:
+            logger.info(f"Skipping the data of {num_steps} steps that no checkpoint covers")
+            batches = iter(trainer.dataloader)
+            for _ in itertools.islice(batches, num_steps * per_step):
+                pass
+            trainer.dataloader = batches  # The checkpointer keeps the loader itself.
+
+    def _replace_loader(self, batches_per_step: int) -> None:
+        trainer, config = self._trainer, self._trainer.config
+        index, count = self.learner.rank_shard if self._split_data else self._data_parallel
+        batch_size = config.training.local_batch_size // trainer.num_pipeline_parallel_microbatches
+        interval = config.checkpoint.interval * batches_per_step
+        with _splitting_in_two_levels(index, count, count // self._data_parallel[1]):
+            trainer.dataloader = config.dataloader.build(
+                dp_world_size=count,
+                dp_rank=index,
+                tokenizer=trainer.tokenizer,
+                seq_len=config.training.seq_len,
+                local_batch_size=batch_size,
+                snapshot_every_n_steps=interval if config.checkpoint.enable else None,
+            )
+        if config.checkpoint.enable:
+            trainer.checkpointer.states[_LOADER] = trainer.dataloader
+
+    @contextlib.contextmanager
+    def _loading(self, is_wanted: Callable[[str], bool]) -> Iterator[None]:
+        """Restricts the checkpointer to some of its states."""
+        checkpointer = self._trainer.checkpointer
+        if not checkpointer.enable:
+            yield
+            return
+        states, excluded = checkpointer.states, checkpointer.exclude_from_loading
+        checkpointer.states = {k: x for k, x in states.items() if is_wanted(k)}
+        checkpointer.exclude_from_loading = [k for k in excluded if is_wanted(k)]
+        try:
+            yield
+        finally:
+            checkpointer.states, checkpointer.exclude_from_loading = states, excluded
+
+    def _follow_run(self) -> None:
+        """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
+        training = self._trainer.config.training
+        for scheduler in filter(can_follow, self._trainer.lr_schedulers):
+            self._drive_scheduler(scheduler, span_of(scheduler, training.steps))
+        if self._run_steps:
+            logger.info(
+                f"The run ends after about {self._run_steps:.0f} steps, which replaces "
+                f"training.steps = {training.steps}"
+            )
+            training.steps = sys.maxsize
+
+    def _log(
+        self, log: Callable[..., None], step: int, loss: float, *args: Any, **kwargs: Any
+    ) -> None:
+        """Takes the loss that torchtitan logs, which it has reduced over all ranks."""
+        if getattr(self._trainer, "pp_has_last_stage", True):
+            self._loss = loss
+        kwargs["extra_metrics"] = (kwargs.get("extra_metrics") or {}) | self._figures.read()
+        log(step, loss, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterator[None]:
+    """Makes ``split_dataset_by_node`` split among the islands first, and then among their ranks.
+
+    By itself it cuts contiguous blocks, and switches between files and samples according to the
+    number of ranks. Islands of different sizes would then train on the same data.
+    """
+    original, name = distributed.split_dataset_by_node, "split_dataset_by_node"
+    own_rank, shard = divmod(index, num_shards)
+
+    def split(dataset: Any, rank: int, world_size: int) -> Any:
+        # With fewer files than islands it takes every n-th sample, which never overlaps.
+        is_divisible = isinstance(dataset, Dataset) or dataset.num_shards >= num_shards
+        if is_divisible and (rank, world_size) == (index, count):
+            return original(share_of(dataset, shard, num_shards), own_rank, count // num_shards)
+        return original(dataset, rank, world_size)
+
+    modules = list(sys.modules.values())
+    users = [x for x in modules if getattr(x, "__dict__", {}).get(name) is original]
+    for module in users:
+        setattr(module, name, split)
+    try:
+        yield
+    finally:
+        for module in users:
+            setattr(module, name, original)
+
+
+if __name__ == "__main__":
+    attach_torchtitan(torchtitan.config.manager)
+    torchtitan.train.main()

@@ -1,0 +1,51 @@
+"""`diloco` as installed beside this Python, started in a folder as a user starts it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from diloco_fleet.run_files import RunFiles
+from tests.support.fleet.view import FleetView
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+
+class Launched(FleetView):
+    """The run in ``folder/run``."""
+
+    def __init__(self, folder: Path, **variables: str) -> None:
+        super().__init__(RunFiles(folder / "run"), standby=False)
+        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+        self._options = {"cwd": folder, "env": os.environ | {"PATH": path} | variables}
+
+    def call(self, *command: object) -> str:
+        """Runs a program to a good end, and returns its output."""
+        return subprocess.check_output(list(map(str, command)), text=True, **self._options)
+
+    @contextlib.contextmanager
+    def running(self, *arguments: object) -> Iterator[subprocess.Popen]:
+        command = ["diloco", "run", "--run-dir", self.files.root, *arguments]
+        with subprocess.Popen(list(map(str, command)), **self._options) as self._launcher:
+            try:
+                yield self._launcher
+            finally:
+                self._launcher.terminate()
+
+    def ended(self) -> str:
+        return "" if self._launcher.poll() is None else "diloco run has ended"
+
+    def restarts(self) -> dict[str, int]:
+        return {x.name: x.restarts for x in self.state().processes if x.restarts}
+
+    def warnings(self) -> set[str]:
+        """The reason codes of the fleet's warnings."""
+        return {x["reason"] for x in self.synchronizer_lines("warning")}
+
+    def assert_runs_the_wheel(self) -> None:
+        origin = self.call("python", "-c", "import learner_client as x; print(x.__file__)")
+        assert Path(origin).is_relative_to(sys.prefix), "run `make test-trainers`"
