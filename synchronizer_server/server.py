@@ -154,6 +154,7 @@ class Server:
             shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
+            max_parts=settings.max_parts,
             uploads=uploads,
             tape=_tape_options(settings),
             record_settings=lambda: record_settings(settings.store, self._run),

@@ -5,13 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.config.fields import choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.values.urls import Url
-from synchronizer_server.rpc.limits import PeerBounds
+from synchronizer_server.rpc.limits import OWN_STREAMS, STREAMS_PER_RANK, PeerBounds
 from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
 
 
@@ -109,7 +110,8 @@ class ServerSettings(SecuritySettings):
     max_peer_streams: int = setting(
         64,
         "maximum open calls and streams per peer, identified by certificate or token; raised to "
-        "at least 4 x overlap + 32, which its pushes may need",
+        "at least 4 x overlap + 32, which its pushes may need; an island needs 16 plus 4 for each "
+        "rank that connects",
     )
     peer_message_rate: float = setting(
         1000.0,
@@ -136,6 +138,16 @@ class ServerSettings(SecuritySettings):
     def shards(self) -> tuple[str, ...]:
         """Addresses of this synchronizer's shards."""
         return tuple(x.strip() for x in self.shard_addresses.split(",") if x.strip())
+
+    @property
+    def max_parts(self) -> int:
+        """The most ranks of one island that may connect to this process.
+
+        The ranks share one identity, and so its streams. Plaintext peers have no such limit.
+        """
+        if self.tls_cert is None:
+            return MAX_PARTS
+        return min(max((self.max_peer_streams - OWN_STREAMS) // STREAMS_PER_RANK, 1), MAX_PARTS)
 
     def peer_bounds(self, overlap: int) -> PeerBounds:
         """Returns the per-peer limits for a run with ``overlap`` rounds in flight."""

@@ -3,27 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from decoupled_diloco.codecs import Stager, codec_in_force, get_codec
+from decoupled_diloco.codecs import MAX_PARTS, Stager, codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import incarnation_from, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from synchronizer_server.core.events import PushKey
+from decoupled_diloco.values.versions import SLAB
+from synchronizer_server.core.events import PushKey, SeedProgressed
 from synchronizer_server.fragments.pending_pushes import PendingPush, PendingPushes
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_PER_PEER, StreamLimits
 
-_KINDS: Final = (pb.PUSH_KIND_SEED, pb.PUSH_KIND_OUTER_GRADIENT, pb.PUSH_KIND_RANGE)
+_KINDS: Final = (
+    pb.PUSH_KIND_SEED,
+    pb.PUSH_KIND_OUTER_GRADIENT,
+    pb.PUSH_KIND_RANGE,
+    pb.PUSH_KIND_PART,
+)
 
 
 def most_pushes(overlap: int) -> int:
     """Returns the number of push streams that one learner may have open."""
     return max(MAX_PER_PEER, 4 * overlap + 8)
+
+
+def stream_kind(header: pb.PushHeader) -> str:
+    """Returns the kind under which a range or a part counts towards `most_pushes`."""
+    return f"shard {header.shard} part {header.part} push"
 
 
 async def read_header(
@@ -47,6 +60,8 @@ async def read_header(
     is_stripe = header.kind == pb.PUSH_KIND_STRIPE and header.transfer_id
     if not is_stripe and header.kind not in _KINDS:
         raise malformed(f"a push of unknown kind {header.kind}")
+    if header.part >= MAX_PARTS:
+        raise malformed(f"part {header.part} of a push; there are at most {MAX_PARTS}")
     return key, header
 
 
@@ -60,14 +75,14 @@ def resumption(transfer: PendingPush, clock: types_pb2.Clock | None = None) -> p
     )
 
 
-def new_stager(
+def admit(
     pending_pushes: PendingPushes,
     layout: Layout,
     key: PushKey,
     encoding: types_pb2.Encoding,
     codec_name: str,
-) -> Stager:
-    """Validates an announced encoding, and returns a stager for the payload.
+) -> None:
+    """Validates an announced encoding, and checks that there is room for its payload.
 
     Raises:
         DilocoError: the encoding is invalid, or there is no room. Nothing was allocated.
@@ -77,7 +92,6 @@ def new_stager(
         raise DilocoError(
             Reason.OUT_OF_MEMORY_BUDGET, "too many bytes are in flight; push again later"
         )
-    return stager_for(encoding)
 
 
 def stager_for(encoding: types_pb2.Encoding) -> Stager:
@@ -102,6 +116,9 @@ def check_encoding(
             Reason.MALFORMED,
             f"{encoding.num_elements} elements, but fragment {fragment} has {num_elements}",
         )
+    if encoding.parts:
+        _check_parts(encoding, fragment)
+        return
     low, high = get_codec(encoding.codec).payload_bounds(num_elements)
     if encoding.payload_bytes < low:
         raise DilocoError(
@@ -113,6 +130,19 @@ def check_encoding(
             Reason.OVERSIZED,
             f"{encoding.payload_bytes} bytes claimed; {encoding.codec} takes at most {high}",
         )
+
+
+def _check_parts(encoding: types_pb2.Encoding, fragment: int) -> None:
+    parts = encoding.parts
+    if len(parts) > MAX_PARTS or any(x.parts or not x.num_elements for x in parts):
+        raise malformed(f"a push has more than {MAX_PARTS} parts, or nested or empty ones")
+    sums = sum(x.num_elements for x in parts), sum(x.payload_bytes for x in parts)
+    if sums != (encoding.num_elements, encoding.payload_bytes):
+        raise malformed("the parts of a push do not add up to its encoding")
+    if any(x.num_elements % SLAB for x in parts[:-1]):
+        raise malformed("a part of a push does not consist of whole slabs")
+    for part in parts:
+        check_encoding(part, encoding.codec, fragment, part.num_elements)
 
 
 async def receive(
@@ -171,9 +201,46 @@ async def read_within(
         async with asyncio.timeout(limit_s):
             return await anext(iterator, None)
     except TimeoutError:
-        raise DilocoError(
-            Reason.NO_PROGRESS, f"no chunk of the push arrived within {limit_s:g} s"
-        ) from None
+        raise _stalled(limit_s) from None
+
+
+def seed_progressed(key: PushKey, num_bytes: int) -> SeedProgressed:
+    """Returns the event for the bytes that have arrived of a fragment of the seed."""
+    name, incarnation, _, fragment = key
+    return SeedProgressed(
+        learner_id=name, incarnation=incarnation, fragment=fragment, staged_bytes=num_bytes
+    )
+
+
+@asynccontextmanager
+async def seed_deadline(
+    key: PushKey, limit_s: float, handle: Callable[[SeedProgressed], object]
+) -> AsyncIterator[Callable[[int], None]]:
+    """Provides the function that reports the bytes of a seed that arrives on other streams.
+
+    Raises:
+        DilocoError: NO_PROGRESS if they do not grow for ``limit_s`` seconds.
+    """
+    staged = 0.0
+
+    def progressed(num_bytes: int) -> None:
+        nonlocal staged
+        if num_bytes > staged and not limit.expired():
+            staged = num_bytes
+            limit.reschedule(asyncio.get_running_loop().time() + limit_s)
+            handle(seed_progressed(key, num_bytes))
+
+    try:
+        async with asyncio.timeout(limit_s) as limit:
+            yield progressed
+    except TimeoutError:
+        raise _stalled(limit_s) from None
+    finally:
+        staged = math.inf  # A late report must not touch the timeout.
+
+
+def _stalled(limit_s: float) -> DilocoError:
+    return DilocoError(Reason.NO_PROGRESS, f"no chunk of the push arrived within {limit_s:g} s")
 
 
 def chunk_of(request: pb.PushRequest) -> types_pb2.Chunk:

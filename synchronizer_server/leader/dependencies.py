@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.journal import Journal
@@ -39,6 +40,7 @@ class Dependencies:
         claim: this process's leadership claim for the term.
         replicas: the standbys and the commit barrier; None without peers.
         shards: the processes that hold the fragments; None if this one does.
+        max_parts: the most parts in which this process takes one push.
         uploads: sends snapshots to object storage; None if they stay on disk.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
@@ -59,6 +61,7 @@ class Dependencies:
     claim: Claim
     replicas: Replicas | None = None
     shards: Shards | None = None
+    max_parts: int = MAX_PARTS
     uploads: SnapshotUploads | None = None
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()

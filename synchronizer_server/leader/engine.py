@@ -75,7 +75,7 @@ class Engine:
         self.timings = Timings(Baseline.of(deps.core.state))
         codecs = AutoCodecs(deps.core.state, deps.committer.num_elements)
         self.fragments: Fragments = (
-            LocalFragments(deps, self.handle, self.spawn)
+            LocalFragments(deps, self.handle, self.spawn, self.striped_pushes)
             if deps.shards is None
             else ShardedFragments(deps, deps.shards, codecs, self.handle, self.spawn)
         )
@@ -345,6 +345,7 @@ class Engine:
         pull.report_preparing_after_seconds = self.deps.settings.push_floor_s / 4
         self.fragments.on_pull(effect.global_step)
         pull.shard_addresses.extend(self.fragments.addresses)
+        pull.max_parts = self.fragments.max_parts
         pull.codec = self.rounds.codecs.up(effect.learner_id, effect.fragment)
         pull.skips_zstd = self.rounds.codecs.skips_zstd(effect.learner_id, pull.codec)
         pull.chunk_bytes = self.rounds.codecs.chunk_bytes(effect.learner_id)

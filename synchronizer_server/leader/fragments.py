@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
 from typing import Protocol
 
 from decoupled_diloco.layout import Layout
@@ -11,10 +11,12 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.fragments.arrivals import Arrivals
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.shard_pushes import ShardPushes
+from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
 
@@ -48,12 +50,20 @@ class Fragments(Protocol):
         """Whether `merge` applies its ``damping``."""
 
     @property
+    def max_parts(self) -> int:
+        """The most parts in which an island may send or fetch one range; 0 for none."""
+
+    @property
     def is_serving(self) -> bool:
         """Whether the fragments can be read and merged now."""
 
     @property
     def ranges(self) -> ShardPushes:
         """Takes pushes that come in ranges. Raises DilocoError MALFORMED without `addresses`."""
+
+    @property
+    def arrivals(self) -> Arrivals:
+        """Takes whole pushes that come in parts. Raises DilocoError MALFORMED with `addresses`."""
 
     # -- the term ---------------------------------------------------------------------------------
 
@@ -80,6 +90,11 @@ class Fragments(Protocol):
 
     def on_pull(self, global_step: int) -> None:
         """Notes that a round asks for a push."""
+
+    async def push_range(
+        self, key: ev.PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+    ) -> pb.PushResponse:
+        """Takes a range or a part that was sent to the leader. Raises DilocoError."""
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """Validates a whole payload. The core gets the result as an event, possibly later.
@@ -148,6 +163,11 @@ class Fragments(Protocol):
         Returns:
             Each update, with its result as the watcher is to know it.
         """
+
+    def fetch_range(
+        self, request: pb.WatchRequest, stripes: WatchStripes
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
+        """Answers the fetch of a range or a part that came to the leader. Raises DilocoError."""
 
     def update_bytes(self, newest: Update) -> int:
         """Returns the size of a fragment's newest update."""

@@ -384,6 +384,7 @@ class JoinHandler:
             accepts_warnings=True,
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
+            max_parts=engine.fragments.max_parts,
         )
 
     async def _grant_incarnation(self, learner_id: str) -> Incarnation:

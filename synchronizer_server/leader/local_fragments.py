@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
 from typing import Final, NoReturn
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Layout, Range
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
@@ -18,17 +18,22 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.fragments import fetches
+from synchronizer_server.fragments.arrivals import Arrivals
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import shift_to, update_from
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
+from synchronizer_server.rpc.stripes import StripedPushes, WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
 
 logger = logging.getLogger(__name__)
+
+_NO_SHARDS: Final = "a range was sent to a synchronizer without shards"
 
 _MIN_AHEAD_BYTES: Final = 1 << 20
 """A smaller gradient is written in less time than the extra sync of a write ahead takes."""
@@ -41,17 +46,21 @@ class LocalFragments:
     can_damp: Final = True
     is_serving: Final = True
 
-    def __init__(self, deps: Dependencies, handle: Handle, spawn: Spawn) -> None:
+    def __init__(
+        self, deps: Dependencies, handle: Handle, spawn: Spawn, stripes: StripedPushes
+    ) -> None:
         self._deps, self._handle, self._spawn = deps, handle, spawn
         self._committer, self._updates = deps.committer, deps.committer.updates
         self._targets: dict[int, dict[Version, Floats]] = {}
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
+        self.max_parts = deps.max_parts
+        self.arrivals = Arrivals(deps.settings.push_timeout_s, stripes)
 
     @property
     def ranges(self) -> NoReturn:
         """See `Fragments`."""
-        raise malformed("a range was sent to a synchronizer without shards")
+        raise malformed(_NO_SHARDS)
 
     # -- the term ---------------------------------------------------------------------------------
 
@@ -79,6 +88,14 @@ class LocalFragments:
 
     def on_pull(self, global_step: int) -> None:
         """Does nothing, because a sum begins with its first push."""
+
+    async def push_range(
+        self, key: ev.PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+    ) -> pb.PushResponse:
+        """See `Fragments`."""
+        if header.kind != pb.PUSH_KIND_PART or header.shard:
+            raise malformed(_NO_SHARDS)
+        return await self.arrivals.push(key, header, requests)
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
@@ -207,6 +224,20 @@ class LocalFragments:
         if kind not in state.digests:
             await self._committer.digest_runner.submit(partial(state.digest, kind))
         return state.digests[kind]
+
+    async def fetch_range(
+        self, request: pb.WatchRequest, stripes: WatchStripes
+    ) -> AsyncGenerator[pb.WatchResponse, None]:
+        """See `Fragments`."""
+        wanted, runner = request.range, self._committer.digest_runner
+        if wanted.shard or not wanted.stop:
+            raise malformed(_NO_SHARDS)
+        if wanted.fragment >= self._updates.num_fragments:
+            raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
+        whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))
+        for update in await fetches.updates_for(self._updates, wanted, whole, runner):
+            async for message in fetches.messages_of(update, request, stripes):
+                yield message
 
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -17,12 +16,14 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.pushes import SUM_LOST
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import (
+    admit,
     check_encoding,
     chunk_of,
-    new_stager,
     read_within,
     receive,
     resumption,
+    seed_deadline,
+    seed_progressed,
     stager_for,
 )
 from synchronizer_server.fragments.updates import FULL_CODEC
@@ -120,11 +121,11 @@ async def _stage(
     if header.ranges:
         await _stage_at_shards(engine, transfer, header)
         return True
+    if header.encoding.parts:
+        await _stage_parts(engine, transfer)
+        return True
     if transfer.stager is None:
-        assert engine.layout is not None, "the core checked the fragment"
-        fragment, codec_name = transfer.key.fragment, engine.deps.settings.codec_up
-        size = engine.layout.fragments[fragment].num_elements
-        check_encoding(transfer.encoding, codec_name, fragment, size)
+        _check_encoding(engine, transfer)
         await _wait_for_room(engine, transfer)
         if transfer.answer.done():
             return True
@@ -148,6 +149,44 @@ async def _stage(
     with _validating(engine, transfer):
         await engine.fragments.stage(transfer, payload)
     return True
+
+
+def _check_encoding(engine: Engine, transfer: PendingPush) -> None:
+    assert engine.layout is not None, "the core checked the fragment"
+    fragment, codec_name = transfer.key.fragment, engine.deps.settings.codec_up
+    size = engine.layout.fragments[fragment].num_elements
+    check_encoding(transfer.encoding, codec_name, fragment, size)
+
+
+async def _stage_parts(engine: Engine, transfer: PendingPush) -> None:
+    """Lets the parts of a push arrive on their own streams. That goes on if this stream breaks."""
+    arrivals, key = engine.fragments.arrivals, transfer.key
+    _check_encoding(engine, transfer)
+    await _wait_for_room(engine, transfer)
+    transfer.streams += 1
+    if transfer.answer.done() or transfer.streams > 1:
+        return
+    began = engine.deps.clock()
+
+    def progressed(num_bytes: int) -> None:
+        engine.handle(ev.PushProgressed(key=key, staged_bytes=num_bytes))
+
+    arrival = arrivals.expect(key, transfer.encoding, progressed)
+    transfer.answer.add_done_callback(lambda _: arrivals.forget(arrival))
+
+    async def stage() -> None:
+        await arrival.ended
+        seconds = engine.deps.clock() - began
+        engine.rounds.codecs.observe(key.learner_id, arrival.num_received, seconds)
+        try:
+            with _validating(engine, transfer):
+                payload = await arrival.take(engine.deps.tensors_runner)
+                await engine.fragments.stage(transfer, memoryview(payload))
+        except DilocoError as error:
+            if not transfer.answer.done():
+                engine.handle(_failed(key, error))
+
+    engine.spawn(stage())
 
 
 async def _stage_at_shards(engine: Engine, transfer: PendingPush, header: pb.PushHeader) -> None:
@@ -209,10 +248,10 @@ def _hold(engine: Engine, transfer: PendingPush, cause: str) -> None:
         engine.handle(ev.PushHeld(transfer.key, cause))
 
 
-def _seed_stager(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> Stager:
+def _admit_seed(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> None:
     assert engine.layout is not None, "the core checked the fragment"
     try:
-        return new_stager(engine.pending_pushes, engine.layout, key, encoding, FULL_CODEC)
+        admit(engine.pending_pushes, engine.layout, key, encoding, FULL_CODEC)
     except DilocoError as error:
         if error.reason is Reason.OUT_OF_MEMORY_BUDGET:
             engine.deps.refusals.refused("Push", error, key.learner_id)
@@ -252,33 +291,37 @@ async def _receive_seed(
         engine.fragments.ranges.check(header, FULL_CODEC)
         await engine.fragments.ranges.store_seed(key, header.ranges)
         return
-    stager = _seed_stager(engine, key, header.encoding)
+    _admit_seed(engine, key, header.encoding)
     with engine.pending_pushes.set_aside(key.learner_id, header.encoding.payload_bytes):
-        payload = await _seed_payload(engine, key, header, stager, requests)
+        if header.encoding.parts:
+            payload = await _seed_parts(engine, key, header.encoding)
+        else:
+            payload = await _seed_payload(engine, key, header, requests)
         await engine.fragments.stage_seed(key, payload)
 
 
 async def _seed_payload(
-    engine: Engine,
-    key: PushKey,
-    header: pb.PushHeader,
-    stager: Stager,
-    requests: AsyncIterator[pb.PushRequest],
+    engine: Engine, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
 ) -> memoryview:
+    stager = stager_for(header.encoding)
     with engine.striped_pushes.receiving(key, header, stager, requests) as (chunks, is_striped):
         iterator, limit_s = aiter(chunks), engine.deps.settings.push_timeout_s
         while (request := await read_within(iterator, limit_s)) is not None:
             chunk = chunk_of(request)
             (stager.place if is_striped else stager.add)(chunk.offset_bytes, chunk.data)
-            engine.handle(
-                ev.SeedProgressed(
-                    learner_id=key.learner_id,
-                    incarnation=key.incarnation,
-                    fragment=key.fragment,
-                    staged_bytes=stager.num_received,
-                )
-            )
+            engine.handle(seed_progressed(key, stager.num_received))
     return stager.finish()
+
+
+async def _seed_parts(engine: Engine, key: PushKey, encoding: types_pb2.Encoding) -> memoryview:
+    arrivals = engine.fragments.arrivals
+    async with seed_deadline(key, engine.deps.settings.push_timeout_s, engine.handle) as progressed:
+        arrival = arrivals.expect(key, encoding, progressed)
+        try:
+            await asyncio.shield(arrival.ended)
+        finally:
+            arrivals.forget(arrival)
+    return memoryview(await arrival.take(engine.deps.tensors_runner))
 
 
 def _seed_answer(engine: Engine, reason: Reason, message: str) -> pb.PushResponse:

@@ -7,12 +7,13 @@ release 0.1.0 sends the whole payload, which is cut here.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
 
-from decoupled_diloco.codecs import Payload, get_codec, payload_digest
+from decoupled_diloco.codecs import Payload, cut_payload, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer import ShardedState
@@ -25,7 +26,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import check_encoding
+from synchronizer_server.fragments.staging import check_encoding, seed_deadline
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.shards.group import Group, Prepared, RangedPush
 from synchronizer_server.shards.links import ShardLink
@@ -130,27 +131,11 @@ class ShardPushes:
         Raises:
             DilocoError: the payload is invalid or stalls; UNAVAILABLE if a shard is lost.
         """
-        limit_s = self._deps.settings.push_timeout_s
-        group, loop, staged = self._connected(), asyncio.get_running_loop(), 0
-
-        def progressed(num_bytes: int) -> None:
-            nonlocal staged
-            if num_bytes > staged and not limit.expired():
-                staged = num_bytes
-                limit.reschedule(loop.time() + limit_s)
-                name, incarnation, _, fragment = key
-                self._handle(
-                    ev.SeedProgressed(
-                        learner_id=name,
-                        incarnation=incarnation,
-                        fragment=fragment,
-                        staged_bytes=staged,
-                    )
-                )
-
-        push = group.expect(key, encodings, progressed)
-        try:
-            async with asyncio.timeout(limit_s) as limit:
+        group, limit_s = self._connected(), self._deps.settings.push_timeout_s
+        with contextlib.ExitStack() as expecting:
+            async with seed_deadline(key, limit_s, self._handle) as progressed:
+                push = group.expect(key, encodings, progressed)
+                expecting.callback(group.forget, push)
                 await _arrive(group, key, push, (encodings, payloads))
             if self._deps.core.seed_refusal(key.learner_id, key.incarnation, key.fragment) is None:
                 stored = group.prepare_seed(push)
@@ -158,11 +143,6 @@ class ShardPushes:
                 stored.add_done_callback(partial(self._stage_seed, key.fragment, len(group.links)))
                 if await asyncio.shield(stored) is None:
                     raise DilocoError(Reason.UNAVAILABLE, group.lost.result().message)
-        except TimeoutError:
-            why = f"no chunk of the push arrived within {limit_s:g} s"
-            raise DilocoError(Reason.NO_PROGRESS, why) from None
-        finally:
-            group.forget(push)
 
     def _stage_seed(
         self, fragment: int, num_shards: int, stored: asyncio.Future[Prepared | None]
@@ -200,9 +180,7 @@ def _cut(name: str, payload: Payload, ranges: Sequence[Range]) -> Parts:
     codec, encodings, payloads = get_codec(name), [], []
     whole = codec.view(payload, ranges[-1].stop)
     for part in ranges:
-        _, _, scales, codes = whole.within(part.start, part.stop).buffers
-        plain = memoryview(b"".join((scales, codes))) if len(scales) else codes
-        data = codec.pack(plain, part.num_elements, compress=False)
+        data = cut_payload(codec, whole.within(part.start, part.stop))
         encoding = types_pb2.Encoding(
             codec=name,
             num_elements=part.num_elements,

@@ -9,20 +9,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 from decoupled_diloco.codecs import codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import ShardedState
-from decoupled_diloco.rpc.wire import version_to
+from decoupled_diloco.rpc.wire import malformed, version_to
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
-from decoupled_diloco.v1.synchronizer_pb2 import PushResponse
+from decoupled_diloco.v1.synchronizer_pb2 import (
+    PushHeader,
+    PushRequest,
+    PushResponse,
+    WatchRequest,
+    WatchResponse,
+)
 from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
@@ -34,8 +40,9 @@ from synchronizer_server.fragments.rebasing import update_from
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
-from synchronizer_server.leader.shard_pushes import ShardPushes
-from synchronizer_server.leader.shard_updates import whole_update
+from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
+from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
+from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import completed
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.snapshots import SnapshotTransfer
@@ -83,6 +90,16 @@ class ShardedFragments:
     def can_damp(self) -> bool:
         """See `Fragments`."""
         return self._shards.can_damp
+
+    @property
+    def max_parts(self) -> int:
+        """See `Fragments`."""
+        return self._shards.max_parts
+
+    @property
+    def arrivals(self) -> NoReturn:
+        """See `Fragments`."""
+        raise malformed("a push has parts but no ranges, and this synchronizer has shards")
 
     @property
     def is_serving(self) -> bool:
@@ -199,6 +216,12 @@ class ShardedFragments:
         """See `Fragments`."""
         if global_step not in self._outcomes:
             self._outcomes[global_step] = asyncio.Future()
+
+    async def push_range(
+        self, key: ev.PushKey, header: PushHeader, requests: AsyncIterator[PushRequest]
+    ) -> PushResponse:
+        """Passes it on to its shard; see `Fragments`."""
+        return await relay_range(self.ranges.link_to(header.shard), header, requests)
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
@@ -322,6 +345,12 @@ class ShardedFragments:
             await asyncio.sleep(RETRY_S)
             return []
         return [update]
+
+    def fetch_range(
+        self, request: WatchRequest, stripes: WatchStripes
+    ) -> AsyncGenerator[WatchResponse, None]:
+        """Passes it on to its shard; see `Fragments`."""
+        return relay_fetch(self.ranges.link_to(request.range.shard), request)
 
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""

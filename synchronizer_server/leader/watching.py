@@ -16,7 +16,6 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.leader.shard_updates import relay_fetch
 from synchronizer_server.rpc.compatibility import WatcherSupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
@@ -74,10 +73,14 @@ async def _serve_stripe(
 async def _serve_range(
     engine: Engine, request: pb.WatchRequest, learner_id: str | None
 ) -> AsyncGenerator[pb.WatchResponse, None]:
-    """Passes the fetch of a range on, for a learner that cannot reach its shard."""
-    link = engine.fragments.ranges.link_to(request.range.shard)
-    with engine.limits.hold(f"shard {link.view.number} fetch", learner_id or ""):
-        async with contextlib.aclosing(relay_fetch(link, request)) as messages:
+    """Serves a range or a part to a learner that cannot reach its shard, or if there is none."""
+    wanted = request.range
+    most = MAX_PER_PEER * (max(engine.fragments.max_parts, 1) if wanted.stop else 1)
+    with (
+        engine.limits.hold(f"shard {wanted.shard} fetch", learner_id or "", most),
+        engine.striped_watches.sending(learner_id, request) as stripes,
+    ):
+        async with contextlib.aclosing(engine.fragments.fetch_range(request, stripes)) as messages:
             async for message in messages:
                 yield message
 
@@ -129,7 +132,6 @@ class _Watcher:
         self._stripes = stripes
         self._learner_id = learner_id
         self._support = WatcherSupport.of(request)
-        self._fetches_ranges = self._support.fetches_ranges and bool(engine.fragments.addresses)
         self._held = held_from(request.held, engine.updates.num_fragments)
         if learner_id is not None:
             engine.rounds.codecs.record_version(learner_id, is_current=self._support.is_current)
@@ -147,8 +149,9 @@ class _Watcher:
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine, name = self._engine, self._learner_id or ""
-        if self._fetches_ranges:
-            yield pb.WatchResponse(header=self._announce(fragment))
+        max_parts = engine.fragments.max_parts if self._support.fetches_parts else 0
+        if max_parts or (self._support.fetches_ranges and engine.fragments.addresses):
+            yield pb.WatchResponse(header=self._announce(fragment, max_parts))
             return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
         kind = self._support.digest_kind
@@ -167,8 +170,8 @@ class _Watcher:
                 self._held[fragment] = result
                 engine.totals.record_update(self._learner_id, len(update.payload), update.codec)
 
-    def _announce(self, fragment: int) -> pb.UpdateHeader:
-        """Returns the header for a version that the watcher fetches from the shards itself."""
+    def _announce(self, fragment: int, max_parts: int) -> pb.UpdateHeader:
+        """Returns the header for a version that the watcher fetches in calls of its own."""
         engine, version = self._engine, self._engine.updates.version(fragment)
         newest = engine.updates.newest_update(fragment)
         if newest is not None and newest.base == self._held.get(fragment):
@@ -183,6 +186,7 @@ class _Watcher:
             clock=engine.clock_message(),
             shard_addresses=engine.fragments.addresses,
             chunk_bytes=self._chunk_bytes(),
+            max_parts=max_parts,
         )
 
     def _chunk_bytes(self) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from decoupled_diloco.codecs import check_codecs
+from decoupled_diloco.codecs import MAX_PARTS, check_codecs
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
@@ -67,6 +67,7 @@ class Resources:
         security: how connections to other synchronizers are protected.
         refusals: counts refused calls.
         shards: the processes that hold the fragments; None if this one does.
+        max_parts: the most parts in which this process takes one push.
         uploads: sends snapshots to object storage; None if they stay on disk.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
@@ -91,6 +92,7 @@ class Resources:
     security: Security = PLAINTEXT
     refusals: Refusals = field(default_factory=Refusals)
     shards: Shards | None = None
+    max_parts: int = MAX_PARTS
     uploads: SnapshotUploads | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
@@ -156,6 +158,7 @@ async def assemble(
         claim=claim,
         replicas=replicas,
         shards=resources.shards,
+        max_parts=resources.max_parts,
         uploads=resources.uploads,
     )
     if resources.tape is not None:

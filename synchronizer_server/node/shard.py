@@ -128,6 +128,7 @@ class _Meter:
             memory_bytes=machine.resident_memory() or 0,
             disk_free_bytes=machine.free_disk(self._settings.store),
             cpu_seconds=time.process_time(),
+            max_parts=self._settings.max_parts,
         )
 
 

@@ -98,6 +98,7 @@ class WatcherSupport:
         protocol: the protocol version, which selects the checksum of payloads.
         digest_kind: the digest by which it verifies a published copy.
         fetches_ranges: whether it can fetch updates from shards.
+        fetches_parts: whether it is an island that fetches them in parts, also from the leader.
         max_chunk_bytes: the largest chunk that both sides accept.
     """
 
@@ -105,6 +106,7 @@ class WatcherSupport:
     protocol: int
     digest_kind: DigestKind
     fetches_ranges: bool
+    fetches_parts: bool
     max_chunk_bytes: int
 
     @classmethod
@@ -116,6 +118,7 @@ class WatcherSupport:
             protocol=PROTOCOL_VERSION if is_current else UNNEGOTIATED,
             digest_kind=DigestKind.XXH3 if is_current else DigestKind.SHA256,
             fetches_ranges=is_current and request.fetches_ranges,
+            fetches_parts=is_current and request.fetches_parts,
             max_chunk_bytes=agreed_chunk_bytes(request.max_chunk_bytes),
         )
 

@@ -39,6 +39,10 @@ MAX_OBSERVERS: Final = 64
 MAX_STRIPES: Final = 64
 """Limit on one learner's stripes, of pushes and watches together."""
 
+OWN_STREAMS: Final = 16
+STREAMS_PER_RANK: Final = 4
+"""An island needs `OWN_STREAMS` for rank 0, and two pushes and two fetches for each rank."""
+
 BURST_S: Final = 10.0
 """An idle peer may send this many seconds' worth of messages in one burst."""
 

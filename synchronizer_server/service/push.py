@@ -8,11 +8,11 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.fragments.staging import (
     most_pushes,
     read_header,
+    stream_kind,
 )
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.pushes import handle_push
-from synchronizer_server.leader.shard_pushes import relay_range
 from synchronizer_server.rpc.limits import MAX_STRIPES
 
 
@@ -26,11 +26,10 @@ async def push(engine: Engine, requests: AsyncIterator[pb.PushRequest]) -> pb.Pu
     key, header = await read_header(engine.limits, requests)
     settings = engine.deps.settings
     most = most_pushes(settings.overlap)
-    if header.kind == pb.PUSH_KIND_RANGE:
+    if header.kind in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART):
         require_current(engine, key.learner_id, key.incarnation)
-        link = engine.fragments.ranges.link_to(header.shard)
-        with engine.limits.hold(f"shard {header.shard} push", key.learner_id, most):
-            return await relay_range(link, header, requests)
+        with engine.limits.hold(stream_kind(header), key.learner_id, most):
+            return await engine.fragments.push_range(key, header, requests)
     if header.kind == pb.PUSH_KIND_STRIPE:
         with engine.limits.hold("stripe", key.learner_id, MAX_STRIPES):
             require_current(engine, key.learner_id, key.incarnation)

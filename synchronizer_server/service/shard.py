@@ -7,14 +7,14 @@ from contextlib import aclosing
 from functools import partial
 from typing import NoReturn
 
-from decoupled_diloco.codecs import agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.rpc.wire import malformed, version_from
-from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, types_pb2
+from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2_grpc as rpc
-from synchronizer_server.fragments.staging import most_pushes, read_header
+from synchronizer_server.fragments.fetches import messages_of
+from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.rpc.answers import Context, answer, answers, refuse
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
@@ -112,7 +112,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
 
     async def _push(self, requests: AsyncIterator[pb.PushRequest]) -> pb.PushResponse:
         key, header = await read_header(self._limits, requests)
-        if header.kind not in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_STRIPE):
+        if header.kind not in (pb.PUSH_KIND_RANGE, pb.PUSH_KIND_PART, pb.PUSH_KIND_STRIPE):
             raise _not_leading()
         if self._shard.session is not None and self._shard.session.rounds is None:
             await self._shard.session.wait_for_run()
@@ -122,7 +122,8 @@ class RangeService(rpc.SynchronizerServiceServicer):
         if header.kind == pb.PUSH_KIND_STRIPE:
             with self._limits.hold("stripe", key.learner_id, MAX_STRIPES):
                 return await rounds.push(key, header, requests)
-        with self._limits.hold("push", key.learner_id, most_pushes(rounds.settings.overlap)):
+        most = most_pushes(rounds.settings.overlap)
+        with self._limits.hold(stream_kind(header), key.learner_id, most):
             response = await rounds.push(key, header, requests)
         if response.outcome == pb.PUSH_OUTCOME_ACCEPTED:
             self._shard.totals.bytes_up += header.encoding.payload_bytes
@@ -147,22 +148,10 @@ class RangeService(rpc.SynchronizerServiceServicer):
     async def _updates(
         self, request: pb.WatchRequest, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
-        wanted, ranges = request.range, _ranges_of(self._shard, request.range.shard)
-        held = version_from(wanted.held) if wanted.HasField("held") else None
-        chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
-        for update in await ranges.updates(wanted.fragment, held, version_from(wanted.result)):
-            size = len(update.payload)
-            encoding = types_pb2.Encoding(
-                codec=update.codec,
-                num_elements=update.num_elements,
-                payload_bytes=size,
-                digest=update.digest(),
-            )
-            kind = pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA
-            header = pb.UpdateHeader(kind=kind, encoding=encoding)
-            async for message in stripes.send(header, update.payload, chunk_bytes):
+        for update in await _ranges_of(self._shard, request.range.shard).updates(request.range):
+            async for message in messages_of(update, request, stripes):
                 yield message
-            self._shard.totals.bytes_down += size
+            self._shard.totals.bytes_down += len(update.payload)
 
     async def _elsewhere(self, request: object, context: Context) -> NoReturn:
         await refuse(context, _not_leading())

@@ -117,6 +117,11 @@ class Shards:
         """Whether all shards can damp a round. Those of release 0.2.0 cannot."""
         return all(view.support.can_damp for view in self.views)
 
+    @property
+    def max_parts(self) -> int:
+        """The most parts of a range that every shard takes. Those of release 0.2.0 take none."""
+        return min(view.info.max_parts for view in self.views)
+
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Group]:
         """Connects to all shards for the duration of the block.

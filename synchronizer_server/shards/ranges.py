@@ -18,7 +18,9 @@ from decoupled_diloco.kernels import Coded, Vector
 from decoupled_diloco.layout import Layout, Range, Share
 from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, encode_checkpoint
+from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.fragments.fetches import updates_for
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update, UpdateHistory
@@ -309,26 +311,10 @@ class Ranges:
 
     # -- what other processes read ----------------------------------------------------------------
 
-    async def updates(self, fragment: int, held: Version | None, result: Version) -> list[Update]:
-        """Returns the deltas that lead a watcher to ``result``, or else the whole range.
-
-        Raises:
-            DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one.
-        """
-        self.num_elements(fragment)
-        plan = self._history.plan(fragment, held) or [self._history.full(fragment)]
-        results = [update.result for update in plan]
-        if result not in results:
-            is_past = self.version(fragment).global_step > result.global_step
-            raise DilocoError(
-                Reason.STALE_BASE if is_past else Reason.UNAVAILABLE,
-                f"{self.share} does not serve version {result} of fragment {fragment}",
-            )
-        del plan[results.index(result) + 1 :]
-        for update in plan:
-            if not update.digests:
-                await self._workers.reads.submit(update.digest)
-        return plan
+    async def updates(self, wanted: RangeRequest) -> list[Update]:
+        """Returns what a watcher asks for. Raises as `updates_for`, or UNKNOWN_FRAGMENT."""
+        own = self._range_of(wanted.fragment)
+        return await updates_for(self._history, wanted, own, self._workers.reads)
 
     async def files(
         self, fragment: int, version: Version, held: Version | None

@@ -10,26 +10,24 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
-from decoupled_diloco.codecs import Payload
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.v1 import shard_pb2 as pb
-from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.arrivals import Arrival, Arrivals
 from synchronizer_server.fragments.merger import Merged, Merger, Staged
-from synchronizer_server.fragments.pending_pushes import PendingPush
-from synchronizer_server.fragments.staging import check_encoding, receive, resumption, stager_for
+from synchronizer_server.fragments.staging import check_encoding
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.merge.measuring import Measuring
 from synchronizer_server.rpc.stripes import StripedPushes
@@ -38,27 +36,13 @@ from synchronizer_server.shards.ranges import Ranges
 
 T = TypeVar("T")
 
-_ARRIVED: Final = synchronizer_pb2.PushResponse(outcome=synchronizer_pb2.PUSH_OUTCOME_ACCEPTED)
-
 
 @dataclass(slots=True, eq=False)
 class _Expected:
-    """A range that the leader has announced.
+    """A range that the leader has announced, and its payload once that is validated."""
 
-    Attributes:
-        transfer: its bytes so far. It is answered once they are whole, or are no longer wanted.
-        payload: completes with the payload, or with the error that makes it invalid.
-        vector: the validated payload.
-    """
-
-    transfer: PendingPush
-    payload: asyncio.Future[Payload | DilocoError] = field(default_factory=asyncio.Future)
+    arrival: Arrival
     vector: Vector | None = None
-
-    def end(self, payload: Payload | DilocoError) -> None:
-        self.transfer.settle(_ARRIVED)
-        if not self.payload.done():
-            self.payload.set_result(payload)
 
 
 class Rounds:
@@ -87,9 +71,8 @@ class Rounds:
         self._ranges, self._runner, self._send = ranges, runner, send
         self._merger = Merger(ranges.layout, settings, term, ranges.share)
         self._expected: dict[int, _Expected] = {}
-        self._by_key: dict[PushKey, _Expected] = {}
-        self._announced = asyncio.Event()
         self._stripes = StripedPushes()
+        self._arrivals = Arrivals(settings.push_timeout_s, self._stripes)
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._squares: dict[int, asyncio.Future[bytes]] = {}
         self._summed: dict[int, int] = {}  # the fragment of each sum, by global step
@@ -102,9 +85,9 @@ class Rounds:
     def staged_bytes(self) -> dict[int, int]:
         """Returns the bytes that have arrived of each range that is not validated yet."""
         return {
-            number: stager.num_received if stager else x.transfer.encoding.payload_bytes
+            number: x.arrival.num_received
             for number, x in self._expected.items()
-            if x.vector is None and ((stager := x.transfer.stager) or x.payload.done())
+            if x.vector is None and x.arrival.num_received
         }
 
     # -- pushes -----------------------------------------------------------------------------------
@@ -118,16 +101,13 @@ class Rounds:
         check_encoding(order.encoding, codec, fragment, self._ranges.num_elements(fragment))
         incarnation = incarnation_from(order.incarnation)
         key = PushKey(order.learner_id, incarnation, order.global_step, order.fragment)
-        expected = _Expected(PendingPush(key, order.encoding))
-        self._expected[number] = self._by_key[key] = expected
-        self._announced.set()
-        self._announced = asyncio.Event()
+        expected = self._expected[number] = _Expected(self._arrivals.expect(key, order.encoding))
         return self._validate(expected)
 
     def forget(self, number: int) -> None:
         """Frees a range that is left out."""
         if number in self._expected:
-            self._take(number).end(DilocoError(Reason.NOT_ASKED, "the push was left out"))
+            self._take(number)
 
     async def push(
         self,
@@ -135,43 +115,18 @@ class Rounds:
         header: synchronizer_pb2.PushHeader,
         requests: AsyncIterator[synchronizer_pb2.PushRequest],
     ) -> synchronizer_pb2.PushResponse:
-        """Receives a range or a stripe of one. Only the leader reports the push's outcome.
+        """Receives a range, a part or a stripe. Only the leader reports the push's outcome.
 
         Raises:
             DilocoError: NOT_ASKED if the leader does not announce the range.
         """
         if header.kind == synchronizer_pb2.PUSH_KIND_STRIPE:
             return await self._stripes.add(key, header, requests, self.settings.push_timeout_s)
-        expected = await self._wait_for(key, header.encoding)
-        transfer = expected.transfer
-        if not transfer.answer.done():
-            stager = transfer.stager = transfer.stager or stager_for(transfer.encoding)
-            try:
-                if header.offset_bytes == stager.num_bytes:
-                    streams = self._stripes.receiving(key, header, stager, requests)
-                    with streams as (chunks, is_striped):
-                        await receive(transfer, chunks, lambda _: None, in_any_order=is_striped)
-                if stager.is_whole:
-                    expected.end(stager.finish())
-            except DilocoError as error:
-                if error.reason is not Reason.OFFSET_MISMATCH:
-                    expected.end(error)
-        return _ARRIVED if transfer.answer.done() else resumption(transfer)
-
-    async def _wait_for(self, key: PushKey, encoding: types_pb2.Encoding) -> _Expected:
-        """The header goes to the leader first, where it may also have to wait for staging room."""
-        try:
-            async with asyncio.timeout(self.settings.push_timeout_s):
-                while (x := self._by_key.get(key)) is None or x.transfer.encoding != encoding:
-                    await self._announced.wait()
-        except TimeoutError:
-            raise DilocoError(Reason.NOT_ASKED, "the leader has announced no such push") from None
-        return x
+        return await self._arrivals.push(key, header, requests)
 
     async def _validate(self, expected: _Expected) -> pb.ControlResponse:
-        if isinstance(payload := await expected.payload, DilocoError):
-            raise payload
-        key, codec = expected.transfer.key, expected.transfer.encoding.codec
+        payload = await expected.arrival.take(self._runner)
+        key, codec = expected.arrival.key, expected.arrival.encoding.codec
         if not key.global_step:
             decode = partial(self._merger.decode_seed, payload, key.fragment)
             expected.vector = await self._runner.submit(decode)
@@ -182,14 +137,13 @@ class Rounds:
 
     def _take(self, number: int) -> _Expected:
         expected = self._expected.pop(number)
-        if self._by_key.get(expected.transfer.key) is expected:
-            del self._by_key[expected.transfer.key]
+        self._arrivals.forget(expected.arrival)
         return expected
 
     def _take_valid(self, number: int) -> tuple[PushKey, Vector]:
         if number not in self._expected or (vector := self._expected[number].vector) is None:
             raise malformed("the leader accepted a range that this shard has not validated")
-        return self._take(number).transfer.key, vector
+        return self._take(number).arrival.key, vector
 
     # -- sums -------------------------------------------------------------------------------------
 

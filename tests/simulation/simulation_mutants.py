@@ -361,11 +361,11 @@ SHARD_MUTANTS = (
     Mutant("a_replaced_control_stream_goes_on", SESSION,
            '        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))\n', "",
            also=((SESSION, "            task.cancel()\n", "            pass\n"),)),
-    Mutant("a_learner_applies_ranges_of_two_versions", RANGES,
-           "        if result not in results:\n",
-           "        if result not in results and self.version(fragment) != _NOT_LOADED:\n"
-           "            return plan\n"
-           "        if result not in results:\n",
+    Mutant("a_learner_applies_ranges_of_two_versions", "synchronizer_server.fragments.fetches",
+           "    if result not in results:\n",
+           "    if result not in results and history.version(fragment).term:\n"
+           "        return plan\n"
+           "    if result not in results:\n",
            also=(("learner_client.sync.updates",
                   "    _check_digest(fragment, digest_of_slabs(slabs), result)\n", ""),)),
     Mutant("a_range_never_goes_through_the_leader", "learner_client.sync.routes",

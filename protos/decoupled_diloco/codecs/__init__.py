@@ -23,12 +23,14 @@ from decoupled_diloco.codecs.chunks import (
     iter_chunks,
     payload_digest,
 )
+from decoupled_diloco.codecs.parts import MAX_PARTS, cut_payload, join_payloads
 
 __all__ = [
     "AUTO",
     "AUTO_CODECS",
     "CHUNK_BYTES",
     "MAX_CHUNK_BYTES",
+    "MAX_PARTS",
     "Codec",
     "Payload",
     "Stager",
@@ -38,8 +40,10 @@ __all__ = [
     "chunk_messages",
     "codec_in_force",
     "codec_names",
+    "cut_payload",
     "get_codec",
     "iter_chunks",
+    "join_payloads",
     "payload_digest",
     "released_name",
 ]

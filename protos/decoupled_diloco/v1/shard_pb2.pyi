@@ -275,6 +275,7 @@ class ShardInfo(_message.Message):
     STORE_ID_FIELD_NUMBER: _builtins.int
     CAN_DAMP_FIELD_NUMBER: _builtins.int
     HANDLES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    MAX_PARTS_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -299,6 +300,8 @@ class ShardInfo(_message.Message):
     """True if it applies PrepareRange.damping, which release 0.2.0 ignores."""
     handles_snapshots: _builtins.bool
     """True if it knows the commands for snapshots, which release 0.2.0 ignores."""
+    max_parts: _builtins.int
+    """The most parts in which it takes and sends one learner's range; 0 from release 0.2.0."""
     def __init__(
         self,
         *,
@@ -314,10 +317,11 @@ class ShardInfo(_message.Message):
         store_id: _builtins.str = ...,
         can_damp: _builtins.bool = ...,
         handles_snapshots: _builtins.bool = ...,
+        max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015

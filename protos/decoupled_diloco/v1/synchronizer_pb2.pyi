@@ -41,6 +41,8 @@ class _PushKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushKind.Val
     """One range of the push that has the same learner_id, incarnation, global_step and fragment. It
     goes to its shard, or to the leader, which passes it on. ACCEPTED means only that it arrived.
     """
+    PUSH_KIND_PART: _PushKind.ValueType  # 5
+    """Like PUSH_KIND_RANGE, for one of the Encoding.parts of a range or, without shards, of the push."""
 
 class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper):
     """The content of a push."""
@@ -59,6 +61,8 @@ PUSH_KIND_RANGE: PushKind.ValueType  # 4
 """One range of the push that has the same learner_id, incarnation, global_step and fragment. It
 goes to its shard, or to the leader, which passes it on. ACCEPTED means only that it arrived.
 """
+PUSH_KIND_PART: PushKind.ValueType  # 5
+"""Like PUSH_KIND_RANGE, for one of the Encoding.parts of a range or, without shards, of the push."""
 Global___PushKind: _TypeAlias = PushKind  # noqa: Y015
 
 class _PushOutcome:
@@ -365,6 +369,7 @@ class JoinResponse(_message.Message):
     ORIGIN_FIELD_NUMBER: _builtins.int
     ACCEPTS_WARNINGS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    MAX_PARTS_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -383,6 +388,8 @@ class JoinResponse(_message.Message):
     """True if a tape is recorded: the learner is to send its trace."""
     accepts_warnings: _builtins.bool
     """True if the synchronizer reads LearnerWarning."""
+    max_parts: _builtins.int
+    """For the seed; see Pull."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -438,10 +445,11 @@ class JoinResponse(_message.Message):
         origin: _types_pb2.RunOrigin | None = ...,
         accepts_warnings: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -922,6 +930,7 @@ class Pull(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     SKIPS_ZSTD_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    MAX_PARTS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the round."""
     group: _builtins.int
@@ -942,6 +951,8 @@ class Pull(_message.Message):
     """Size for the chunks of a push to the leader, which chooses it by the link's speed. 0 is 1 MiB."""
     skips_zstd: _builtins.bool
     """True if the learner's link is so fast that zstd would cost more time than it saves."""
+    max_parts: _builtins.int
+    """The most Encoding.parts that one shard, or a leader without shards, takes of this push."""
     @_builtins.property
     def schedule(self) -> Global___Schedule:
         """Stands for a Schedule message directly before this pull. Set only if the hello allows it."""
@@ -966,10 +977,11 @@ class Pull(_message.Message):
         schedule: Global___Schedule | None = ...,
         skips_zstd: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "skips_zstd", b"skips_zstd", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_bytes", b"chunk_bytes", "codec", b"codec", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "max_parts", b"max_parts", "owner", b"owner", "report_preparing_after_seconds", b"report_preparing_after_seconds", "schedule", b"schedule", "shard_addresses", b"shard_addresses", "skips_zstd", b"skips_zstd", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1237,6 +1249,7 @@ class PushHeader(_message.Message):
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -1266,7 +1279,9 @@ class PushHeader(_message.Message):
     only after a StripeOffer.
     """
     shard: _builtins.int
-    """With PUSH_KIND_RANGE: the number of its shard."""
+    """With PUSH_KIND_RANGE or PUSH_KIND_PART: the number of its shard."""
+    part: _builtins.int
+    """With PUSH_KIND_PART: its index in Encoding.parts."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1314,10 +1329,11 @@ class PushHeader(_message.Message):
         transfer_id: _builtins.int = ...,
         ranges: _abc.Iterable[_types_pb2.Encoding] | None = ...,
         shard: _builtins.int = ...,
+        part: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1386,6 +1402,7 @@ class WatchRequest(_message.Message):
     WANTS_ONE_CAUGHT_UP_FIELD_NUMBER: _builtins.int
     FETCHES_RANGES_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
+    FETCHES_PARTS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1410,6 +1427,8 @@ class WatchRequest(_message.Message):
     """True if the watcher needs only the first CaughtUp, and none after later updates."""
     fetches_ranges: _builtins.bool
     """True if the watcher fetches the ranges of updates from the shards that headers name."""
+    fetches_parts: _builtins.bool
+    """True if the watcher fetches updates in parts. A leader without shards then announces them too."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1455,10 +1474,11 @@ class WatchRequest(_message.Message):
         wants_one_caught_up: _builtins.bool = ...,
         fetches_ranges: _builtins.bool = ...,
         range: Global___RangeRequest | None = ...,
+        fetches_parts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1474,10 +1494,18 @@ class RangeRequest(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The number of the shard."""
     fragment: _builtins.int
     """The fragment."""
+    start: _builtins.int
+    """If stop is not 0, asks only for the fragment's elements from start to before stop, which are
+    whole slabs of the range. Set them only after UpdateHeader.max_parts.
+    """
+    stop: _builtins.int
+    """See start."""
     @_builtins.property
     def held(self) -> _types_pb2.Version:
         """The version that the watcher holds; unset if it holds none."""
@@ -1493,10 +1521,12 @@ class RangeRequest(_message.Message):
         fragment: _builtins.int = ...,
         held: _types_pb2.Version | None = ...,
         result: _types_pb2.Version | None = ...,
+        start: _builtins.int = ...,
+        stop: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "result", b"result", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "result", b"result", "shard", b"shard", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1585,6 +1615,7 @@ class UpdateHeader(_message.Message):
     STRIPES_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     CHUNK_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_PARTS_FIELD_NUMBER: _builtins.int
     kind: Global___UpdateKind.ValueType
     """How it is to be applied."""
     group: _builtins.int
@@ -1596,6 +1627,10 @@ class UpdateHeader(_message.Message):
     chunk_bytes: _builtins.int
     """With shard_addresses: the max_chunk_bytes for the fetches. Only the leader knows the speed of
     the watcher's link.
+    """
+    max_parts: _builtins.int
+    """If not 0, the header only announces the result, and the watcher may fetch each range in up to
+    this many parts. Without shards, the leader holds the one range.
     """
     @_builtins.property
     def base(self) -> _types_pb2.Version:
@@ -1639,10 +1674,11 @@ class UpdateHeader(_message.Message):
         stripes: _abc.Iterable[_builtins.int] | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         chunk_bytes: _builtins.int = ...,
+        max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "chunk_bytes", b"chunk_bytes", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "owner", b"owner", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "chunk_bytes", b"chunk_bytes", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "group", b"group", "kind", b"kind", "max_parts", b"max_parts", "owner", b"owner", "result", b"result", "shard_addresses", b"shard_addresses", "stripes", b"stripes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -269,6 +269,7 @@ class Encoding(_message.Message):
     NUM_ELEMENTS_FIELD_NUMBER: _builtins.int
     PAYLOAD_BYTES_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
     codec: _builtins.str
     """Name of the codec, such as bf16 or bf16+zstd."""
     num_elements: _builtins.int
@@ -277,6 +278,12 @@ class Encoding(_message.Message):
     """Bytes of the whole payload, over all chunks."""
     digest: _builtins.bytes
     """Of the whole payload: SHA-256 (32 bytes) or, from protocol 2 on, XXH3-128 (16, big-endian)."""
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Encoding]:
+        """If not empty, the payload of a push arrives as these parts, in calls of PUSH_KIND_PART. Each
+        encodes whole slabs by itself. payload_bytes is then their sum, and digest covers their digests.
+        """
+
     def __init__(
         self,
         *,
@@ -284,10 +291,11 @@ class Encoding(_message.Message):
         num_elements: _builtins.int = ...,
         payload_bytes: _builtins.int = ...,
         digest: _builtins.bytes = ...,
+        parts: _abc.Iterable[Global___Encoding] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "digest", b"digest", "num_elements", b"num_elements", "payload_bytes", b"payload_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "digest", b"digest", "num_elements", b"num_elements", "parts", b"parts", "payload_bytes", b"payload_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

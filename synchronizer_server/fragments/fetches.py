@@ -1,0 +1,95 @@
+"""Answers the fetch of a range or of a part of one, at a shard or at a leader without shards."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import replace
+from functools import lru_cache, partial
+
+from decoupled_diloco.codecs import agreed_chunk_bytes, cut_payload, get_codec
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.kernels import Coded
+from decoupled_diloco.layout import Range
+from decoupled_diloco.rpc.wire import malformed, version_from
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import SLAB
+from synchronizer_server.fragments.updates import Update, UpdateHistory
+from synchronizer_server.rpc.stripes import WatchStripes
+from synchronizer_server.runner import Runner
+
+
+async def updates_for(
+    history: UpdateHistory, wanted: pb.RangeRequest, own: Range, runner: Runner
+) -> list[Update]:
+    """Returns the deltas that lead a watcher to the version it wants, or else the whole values.
+
+    Args:
+        history: the updates of the range ``own``.
+        wanted: the request.
+        own: the elements of the fragment that this process holds.
+        runner: cuts and hashes the payloads.
+
+    Raises:
+        DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one,
+            MALFORMED for elements that are not whole slabs of ``own``.
+    """
+    fragment, result = wanted.fragment, version_from(wanted.result)
+    start, stop = (wanted.start, wanted.stop) if wanted.stop else (own.start, own.stop)
+    if (
+        not own.start <= start < stop <= own.stop
+        or start % SLAB
+        or (stop < own.stop and stop % SLAB)
+    ):
+        raise malformed(f"elements {start} to {stop} are not whole slabs of this range")
+    held = version_from(wanted.held) if wanted.HasField("held") else None
+    plan = history.plan(fragment, held) or [history.full(fragment)]
+    results = [update.result for update in plan]
+    if result not in results:
+        is_past = history.version(fragment).global_step > result.global_step
+        raise DilocoError(
+            Reason.STALE_BASE if is_past else Reason.UNAVAILABLE,
+            f"version {result} of fragment {fragment} is not served here",
+        )
+    del plan[results.index(result) + 1 :]
+    if stop - start < own.num_elements or not all(update.digests for update in plan):
+        return await runner.submit(partial(_parts_of, plan, start - own.start, stop - own.start))
+    return plan
+
+
+async def messages_of(
+    update: Update, request: pb.WatchRequest, stripes: WatchStripes
+) -> AsyncGenerator[pb.WatchResponse, None]:
+    """Yields the header and the chunks of one result of `updates_for`."""
+    encoding = types_pb2.Encoding(
+        codec=update.codec,
+        num_elements=update.num_elements,
+        payload_bytes=len(update.payload),
+        digest=update.digest(),
+    )
+    kind = pb.UPDATE_KIND_FULL if update.base is None else pb.UPDATE_KIND_DELTA
+    header = pb.UpdateHeader(kind=kind, encoding=encoding)
+    chunk_bytes = agreed_chunk_bytes(request.max_chunk_bytes)
+    async for message in stripes.send(header, update.payload, chunk_bytes):
+        yield message
+
+
+def _parts_of(plan: Sequence[Update], start: int, stop: int) -> list[Update]:
+    parts = [x if stop - start == x.num_elements else _part_of(x, start, stop) for x in plan]
+    for part in parts:
+        part.digest()
+    return parts
+
+
+def _part_of(update: Update, start: int, stop: int) -> Update:
+    codec = get_codec(update.codec)
+    is_compressed = len(update.payload) < codec.payload_bounds(update.num_elements)[1]
+    vector = _unpacked(update) if codec.is_packed else update.vector()
+    payload = cut_payload(codec, vector.within(start, stop), compress=is_compressed)
+    return replace(update, num_elements=stop - start, payload=payload, digests={})
+
+
+@lru_cache(maxsize=2)
+def _unpacked(update: Update) -> Coded:
+    """All ranks of an island ask for the same update at once, so it is decompressed only once."""
+    return update.vector()
