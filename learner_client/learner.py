@@ -59,6 +59,7 @@ from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_optio
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync, Fetched
+from learner_client.sync.carrier import carrier_of
 from learner_client.sync.checkpointer import Checkpointer, Storage
 from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.link import Identity
@@ -459,7 +460,7 @@ class Learner(Batching):
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
             )
-        self._checkpointer.saved = saved = saved_state_from(state)
+        self._checkpointer.resume(saved := saved_state_from(state))
         self._exchange.fresh_at = saved.fresh_at
         self.assume_restored()
 
@@ -795,6 +796,7 @@ class Learner(Batching):
             model = ModuleParameters(without_ddp(model), frozen_weights=frozen_weights, **options)
         name, exchange = self._identity.learner_id, self._exchange
         self._parameters: Parameters = model
+        exchange.is_divided = carrier_of(model).is_divided
         self._model = model if isinstance(model, KnowsModel) else None
         self._boundary = Boundary(name, model, exchange)
         self._divergence = DivergenceGuard(name, exchange)

@@ -274,14 +274,11 @@ class Stub:
             return True
         fragment, result = header.fragment, version_from(header.result)
         held = version_from(self._held[fragment]) if fragment in self._held else None
-        requests = [
-            (x, range_request(self._id, fragment, x, held, result))
-            for x in ranges_at(self._crowd.layout.fragments[fragment], shards)
-        ]
-        for _, request in requests:
-            request.incarnation.CopyFrom(self._life)
-            request.max_chunk_bytes = header.chunk_bytes
-        return await self.routes.fetch(shards, requests) is not None
+        request = range_request(self._id, fragment, 0, held, result)
+        request.incarnation.CopyFrom(self._life)
+        request.max_chunk_bytes = header.chunk_bytes
+        ranges = ranges_at(self._crowd.layout.fragments[fragment], shards)
+        return await self.routes.fetch(header, request, ranges) is not None
 
     def _header(
         self, kind: pb.PushKind, fragment: int, encoding: types_pb2.Encoding

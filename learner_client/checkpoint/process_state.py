@@ -222,7 +222,9 @@ class ProcessState:
         inner = {}
         for key in has_own_share or {key for holding in ranks for key in holding["inner"]}:
             name = key.removeprefix(PREFIX).rpartition(".")[0]
-            inner[key] = reader.inner_tensor(key, name, boxes.get(name))
+            is_another_stage = self._world_size > 1 and name in saved and name not in live
+            if not is_another_stage:
+                inner[key] = reader.inner_tensor(key, name, boxes.get(name))
         own = load(self._rank % len(ranks))
         check_rng(own.rng)
         # Copies, because a view would keep the whole file mapped. `TrainingState.capture` saves no

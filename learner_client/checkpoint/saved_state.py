@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Final
 
 import torch
 
@@ -18,7 +17,8 @@ from learner_client.core.origin import Origin
 from learner_client.data.leases import SavedLeases, saved_leases_from
 from learner_client.model.tensors import bytes_of
 
-_FORMAT: Final = 1
+_WITH_COPIES, _WITHOUT_COPIES = _FORMATS = (1, 2)
+"""The second format has the digests of the published copies in their place."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,8 @@ class SavedState:
         fingerprint: fingerprint of the layout.
         local_step: local step.
         counters: steps and tokens, and where each fragment's counters start.
-        published: version and published copy (fp32, CPU) applied last, by fragment.
+        published: version and published copy (fp32, CPU) applied last, by fragment. An island saves
+            no copies, because no rank has them whole. It downloads them again when it resumes.
         cut: the snapshot that the state belongs to, or None if it was saved between steps.
         leases: the data leases, for a snapshot of a run that leases data. Otherwise None.
         trace: the position on the tape (see `Tracer.saved`). Empty if no tape is recorded.
@@ -54,13 +55,27 @@ class SavedState:
     fingerprint: str
     local_step: int
     counters: Counters
-    published: dict[int, tuple[Version, torch.Tensor]]
+    published: dict[int, tuple[Version, torch.Tensor | None]]
     cut: SnapshotCut | None = None
     leases: SavedLeases | None = None
     trace: bytes = b""
     origin: Origin = field(default_factory=Origin)
     fresh_at: int = 0
     is_void: bool = False
+
+    @property
+    def versions(self) -> dict[int, Version]:
+        """The version of each fragment."""
+        return {p: version for p, (version, _) in self.published.items()}
+
+    @property
+    def copies(self) -> dict[int, tuple[Version, torch.Tensor]]:
+        """The entries of ``published`` that have their copy: all or none."""
+        return {p: (v, copy) for p, (v, copy) in self.published.items() if copy is not None}
+
+    def drop_copies(self) -> None:
+        """Frees the published copies, and keeps their versions."""
+        self.published.update({p: (version, None) for p, version in self.versions.items()})
 
     def to_dict(self, *, copy: bool = True) -> dict[str, torch.Tensor]:
         """Returns the state as named tensors. Without ``copy``, they must not be changed."""
@@ -71,7 +86,9 @@ class SavedState:
         versions = [self.published[p][0] for p in sorted(self.published)]
         is_xxh3 = [DigestKind.of(v.digest) is DigestKind.XXH3 for v in versions]
         state = {
-            "format": torch.tensor([_FORMAT], device="cpu"),
+            "format": torch.tensor(
+                [_WITH_COPIES if self.copies else _WITHOUT_COPIES], device="cpu"
+            ),
             "fingerprint": torch.tensor(
                 list(bytes.fromhex(self.fingerprint)), dtype=torch.uint8, device="cpu"
             ),
@@ -96,7 +113,10 @@ class SavedState:
             state["fresh_at"] = torch.tensor([self.fresh_at], device="cpu")
         if self.is_void:
             state["void"] = torch.tensor([True], device="cpu")
-        for p, (_, vector) in sorted(self.published.items()):
+        if not self.copies:
+            digests = [list(v.digest) for v in versions]
+            state["digests"] = torch.tensor(digests, dtype=torch.uint8, device="cpu")
+        for p, (_, vector) in sorted(self.copies.items()):
             # Outer gradients are computed against the original, and callers may change the result.
             state[f"published.{p}"] = vector.clone() if copy else vector
         return state
@@ -109,8 +129,9 @@ def saved_state_from(state: Mapping[str, torch.Tensor]) -> SavedState:
         UsageError: ``CONFIG_INVALID`` if it is not such a state.
     """
     with _validating():
-        saved, published = _read(state), {}
-        for p, (version, stored) in saved.published.items():
+        saved = _read(state)
+        published = dict(saved.published)
+        for p, (version, stored) in saved.copies.items():
             vector = stored.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
             digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
             published[p] = (replace(version, digest=digest), vector)
@@ -137,23 +158,18 @@ def _validating() -> Iterator[None]:
 
 def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
     """Returns a state that shares the published copies, with digests that give only their kind."""
-    if state["format"].tolist() != [_FORMAT]:
-        raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMAT}")
+    if state["format"].tolist() not in [[x] for x in _FORMATS]:
+        raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMATS}")
     totals, *origins = _totals_from(state["counters"])
     applied = _totals_from(state["applied"])
     starts = [*origins, *applied]
     if any(o.num_steps > totals.num_steps or min(o.num_steps, o.num_tokens) < 0 for o in starts):
         raise ValueError("the counters start after they end")
-    published = {}
+    read = _read_copy if state["format"].item() == _WITH_COPIES else _read_digest
+    published: dict[int, tuple[Version, torch.Tensor | None]] = {}
     for p, (term, global_step) in enumerate(state["versions"].tolist()):
-        vector = state[f"published.{p}"]
-        if vector.dtype != torch.float32 or vector.dim() != 1:
-            raise ValueError(f"published.{p} is not an fp32 vector")
-        if vector.is_meta or vector.layout != torch.strided:
-            raise ValueError(f"published.{p} has no dense data")
-        kind = DigestKind.XXH3 if "xxh3" in state and state["xxh3"][p] else DigestKind.SHA256
-        version = Version(int(term), int(global_step), copy_digest(memoryview(b""), kind))
-        published[p] = (version, vector)
+        digest, vector = read(state, p)
+        published[p] = (Version(int(term), int(global_step), digest), vector)
     if not len(published) == len(origins) == len(applied):
         raise ValueError("counters and published copies cover different fragments")
     fingerprint = bytes(state["fingerprint"].tolist())
@@ -175,6 +191,23 @@ def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
         fresh_at=int(state["fresh_at"].item()) if "fresh_at" in state else 0,
         is_void="void" in state,
     )
+
+
+def _read_copy(state: Mapping[str, torch.Tensor], p: int) -> tuple[bytes, torch.Tensor | None]:
+    vector = state[f"published.{p}"]
+    if vector.dtype != torch.float32 or vector.dim() != 1:
+        raise ValueError(f"published.{p} is not an fp32 vector")
+    if vector.is_meta or vector.layout != torch.strided:
+        raise ValueError(f"published.{p} has no dense data")
+    kind = DigestKind.XXH3 if "xxh3" in state and state["xxh3"][p] else DigestKind.SHA256
+    return copy_digest(memoryview(b""), kind), vector
+
+
+def _read_digest(state: Mapping[str, torch.Tensor], p: int) -> tuple[bytes, torch.Tensor | None]:
+    digest = bytes(state["digests"][p].tolist())
+    if len(digest) != DIGEST_BYTES:
+        raise ValueError(f"fragment {p} has no valid digest")
+    return digest, None
 
 
 def _totals_from(rows: torch.Tensor) -> list[Totals]:

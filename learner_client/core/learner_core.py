@@ -43,6 +43,7 @@ class PullRequest:
         fragment: the fragment asked for.
         codec: the synchronizer's choice, if the run's codec is ``auto``.
         skips_zstd: whether the link is too fast for compression to pay.
+        max_parts: the most parts in which an island may send one range.
     """
 
     term: int
@@ -51,6 +52,7 @@ class PullRequest:
     fragment: int
     codec: str = ""
     skips_zstd: bool = False
+    max_parts: int = 0
 
 
 @frequent

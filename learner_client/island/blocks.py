@@ -1,102 +1,196 @@
-"""Computes which rank holds which elements of a fragment.
+"""Computes which elements travel between which ranks.
 
-Each rank holds a *box* (an index range per dimension) of each tensor. A fragment's piece is also a
-box. Their intersection is a *block*. This covers uneven and empty shards, replicas and meshes of
-any shape without special cases.
+A rank *holds* a box of each of its tensors. It also *owns* a range of a vector in which tensors lie
+end to end. Where a box meets a range, they share a few *blocks*. This covers uneven and empty
+shards, replicas, pipeline stages and meshes of any shape without special cases.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import bisect
+import itertools
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import prod
+from typing import NamedTuple
 
-import torch
-from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch import Tensor
 
-from decoupled_diloco.layout.parts import Fragment, Piece, Role, impossible
 from learner_client.checkpoint.rank_files import index_within
-
-Box = Sequence[Sequence[int]]
-"""Start and stop in each dimension of the whole tensor."""
+from learner_client.island.boxes import Box
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Block:
-    """The non-empty part of one piece that one rank holds.
+class Holder(NamedTuple):
+    """A rank, and its name for a tensor. Tied weights have different names on different stages."""
+
+    rank: int
+    name: str
+
+
+Placement = Mapping[Box, Sequence[Holder]]
+"""The holders of each box of a tensor. The boxes do not overlap, and none is empty."""
+
+
+class Run(NamedTuple):
+    """A box of a tensor that lies in a vector, flattened row by row."""
+
+    box: Box
+    placement: Placement
+
+
+class Block(NamedTuple):
+    """Elements that are a box both of a holder's local tensor and of an owner's range.
 
     Attributes:
-        piece: the piece.
-        offset: the piece's offset in the fragment's vector, in elements.
-        in_piece: the block's index into the piece.
-        in_local: the block's index into the rank's local tensor.
-        is_replica: True if a lower rank holds the same block. A replica is written but never read.
+        name: the holder's name for the tensor.
+        index: the index into its local tensor.
+        shape: the shape.
+        strides: the strides in the range, in elements.
+        offset: the position of the first element in the range.
     """
 
-    piece: Piece
+    name: str
+    index: tuple[slice, ...]
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
     offset: int
-    in_piece: tuple[slice, ...]
-    in_local: tuple[slice, ...]
-    is_replica: bool
 
     @property
     def num_elements(self) -> int:
-        """Number of elements of the block."""
-        return int(prod(x.stop - x.start for x in self.in_piece))
+        """Its number of elements."""
+        return prod(self.shape)
 
-    def within(self, vector: torch.Tensor) -> torch.Tensor:
-        """Returns the block as a view of the fragment's vector."""
-        piece = vector.narrow(0, self.offset, self.piece.num_elements).view(self.piece.shape)
-        return piece[self.in_piece]
+    def within(self, vector: Tensor) -> Tensor:
+        """Returns the block as a view of its owner's range."""
+        return vector.as_strided(self.shape, self.strides, vector.storage_offset() + self.offset)
 
 
-def box_of(name: str, tensor: torch.Tensor) -> Box:
-    """Returns the box that this rank holds: the whole tensor, unless it is a DTensor.
+Blocks = Mapping[int, Sequence[Block]]
+"""Blocks by the rank at the other end. Both ends list them in the same order."""
 
-    Raises:
-        UsageError: ``LAYOUT_IMPOSSIBLE`` for other placements than ``Shard`` and ``Replicate``.
+
+class Routing(NamedTuple):
+    """One rank's part in moving elements between the holders and the owners.
+
+    Attributes:
+        size: the elements of its own range.
+        reads: the blocks of its tensors that it sends to owners. Of several replicas only one
+            sends, and that is the owner itself if it is among them.
+        sources: the same for its range, by the holder that sends them.
+        writes: all blocks of its tensors, by their owner.
+        targets: all blocks of its range, by their holders.
     """
-    if not isinstance(tensor, DTensor):
-        return [[0, size] for size in tensor.shape]
-    if any(type(x) not in (Shard, Replicate) for x in tensor.placements):
-        raise impossible(
-            f"parameter {name!r} is placed as {tensor.placements}; an island takes Shard and "
-            "Replicate only: let FSDP2 shard another dimension than tensor parallelism does",
-            name,
-        )
-    # torch.distributed.checkpoint uses the same method to locate a shard.
-    [chunk] = tensor.__create_chunk_list__()  # type: ignore[no-untyped-call]
-    return [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
+
+    size: int
+    reads: Blocks
+    sources: Blocks
+    writes: Blocks
+    targets: Blocks
 
 
-def fragment_of_tensor(name: str, shape: Sequence[int], index: int = 0) -> Fragment:
-    """Returns a fragment that holds one whole tensor, for transfers outside the layout."""
-    piece = Piece(tensor=name, dim=0, start=0, stop=shape[0] if shape else 1, shape=tuple(shape))
-    return Fragment(index=index, role=Role.BODY, pieces=(piece,))
+class Vector:
+    """Runs that lie end to end.
+
+    Attributes:
+        starts: the position of each run, and then the length of the vector.
+    """
+
+    def __init__(self, runs: Sequence[Run]) -> None:
+        self._runs = runs
+        self.starts = list(itertools.accumulate((volume(x.box) for x in runs), initial=0))
+
+    def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
+        """Returns a rank's routing, given the start and stop of each owner's range."""
+        reads, sources, writes, targets = (defaultdict[int, list[Block]](list) for _ in range(4))
+        own: dict[int, Placement] = {}
+        for owner, (start, stop) in ranges.items():
+            for i in self._runs_within(start, stop):
+                run = self._runs[i]
+                if owner != rank:  # Leaving out the others' boxes keeps large islands fast.
+                    own[i] = own[i] if i in own else _held_by(rank, run.placement)
+                    run = Run(run.box, own[i])
+                for block, holders in _blocks_of(run, self.starts[i], start, stop):
+                    source = next((x for x in holders if x.rank == owner), None)
+                    for holder in holders:
+                        named = block._replace(name=holder.name)
+                        is_source = holder == (source or holders[owner % len(holders)])
+                        if holder.rank == rank:
+                            writes[owner].append(named)
+                            reads[owner] += [named] * is_source
+                        if owner == rank:
+                            targets[holder.rank].append(named)
+                            sources[holder.rank] += [named] * is_source
+        start, stop = ranges.get(rank, (0, 0))
+        blocks = ({k: x for k, x in y.items() if x} for y in (reads, sources, writes, targets))
+        return Routing(stop - start, *blocks)
+
+    def _runs_within(self, start: int, stop: int) -> range:
+        first = bisect.bisect_right(self.starts, start) - 1
+        return range(first, bisect.bisect_left(self.starts, stop))
 
 
-def blocks_of(fragment: Fragment, boxes: Sequence[Mapping[str, Box]]) -> list[list[Block]]:
-    """Returns a fragment's blocks by rank. ``boxes`` holds each rank's boxes by tensor name."""
-    blocks: list[list[Block]] = [[] for _ in boxes]
-    for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
-        cut = [
-            (piece.start, piece.stop) if dim == piece.dim else (0, size)
-            for dim, size in enumerate(piece.shape)
-        ]
-        seen = set()
-        for own, held in zip(blocks, boxes, strict=True):
-            box = held[piece.tensor]
-            both = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(cut, box, strict=True))
-            if all(start < stop for start, stop in both):
-                block = Block(
-                    piece=piece,
-                    offset=offset,
-                    in_piece=index_within(both, cut),
-                    in_local=index_within(both, box),
-                    is_replica=both in seen,
-                )
-                own.append(block)
-                seen.add(both)
-    num_read = sum(x.num_elements for own in blocks for x in own if not x.is_replica)
-    assert num_read == fragment.num_elements, "shards hold every element once"
-    return blocks
+def placement_of(held: Iterable[tuple[Holder, Box]]) -> Placement:
+    """Groups the holders of a tensor by their boxes, and leaves out the empty ones."""
+    placement: dict[Box, list[Holder]] = {}
+    for holder, box in held:
+        if volume(box):
+            placement.setdefault(box, []).append(holder)
+    return placement
+
+
+def is_complete(placement: Placement, shape: Sequence[int]) -> bool:
+    """Whether the boxes of a placement add up to a whole tensor."""
+    return sum(map(volume, placement)) == prod(shape)
+
+
+def volume(box: Box) -> int:
+    """Returns the number of elements of a box."""
+    return prod(stop - start for start, stop in box)
+
+
+def all_of(blocks: Blocks) -> list[Block]:
+    """Returns the blocks of all ranks, in order."""
+    return [block for each in blocks.values() for block in each]
+
+
+def _held_by(rank: int, placement: Placement) -> Placement:
+    return {box: x for box, x in placement.items() if any(holder.rank == rank for holder in x)}
+
+
+def _blocks_of(
+    run: Run, at: int, start: int, stop: int
+) -> Iterator[tuple[Block, Sequence[Holder]]]:
+    """Yields the nameless blocks of a run at position ``at`` that lie in a range."""
+    shape = tuple(b - a for a, b in run.box)
+    strides = tuple(prod(shape[dim + 1 :]) for dim in range(len(shape)))
+    for inner in _boxes_between(shape, max(start - at, 0), min(stop - at, prod(shape))):
+        cut = [(a + first, b + first) for (a, b), (first, _) in zip(inner, run.box, strict=True)]
+        for held, holders in run.placement.items():
+            both = [(max(a, c), min(b, d)) for (a, b), (c, d) in zip(cut, held, strict=True)]
+            sizes = tuple(b - a for a, b in both)
+            if all(size > 0 for size in sizes):
+                corner = zip(both, run.box, strides, strict=True)
+                offset = at - start + sum((a - first) * step for (a, _), (first, _), step in corner)
+                yield Block("", index_within(both, held), sizes, strides, offset), holders
+
+
+def _boxes_between(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
+    """Yields the boxes that the elements from ``start`` to before ``stop`` form, in order."""
+    if start >= stop:
+        return
+    if not shape:
+        yield ()
+        return
+    inner, row = shape[1:], prod(shape[1:])
+    first, last = -(-start // row), stop // row
+
+    def within(number: int) -> Iterator[Box]:
+        at = number * row
+        for box in _boxes_between(inner, max(start - at, 0), min(stop - at, row)):
+            yield (number, number + 1), *box
+
+    yield from within(first - 1)
+    if first < last:
+        yield (first, last), *((0, size) for size in inner)
+    if first <= last:
+        yield from within(last)

@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
+from learner_client.island.frames import reaching_ranks
+from learner_client.island.ranks import ROOT_RANK, Ranks
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 
 

@@ -27,7 +27,7 @@ from learner_client.checkpoint.rank_files import (
     remove_leftovers,
 )
 from learner_client.checkpoint.training_state import TrainingState
-from learner_client.island.blocks import box_of
+from learner_client.island.boxes import box_of
 from learner_client.island.ranks import Ranks
 
 T = TypeVar("T")

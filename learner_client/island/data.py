@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import Index, LeasedData
+from learner_client.island.data_parallel import Batches
 from learner_client.island.ranks import Ranks
 
 
@@ -14,11 +15,12 @@ class IslandData:
 
     Args:
         ranks: the island's ranks.
+        batches: the ranks that share each batch, and so get the same samples.
         leased: returns the learner's leased data. Only rank 0 calls it.
     """
 
-    def __init__(self, ranks: Ranks, leased: Callable[[], LeasedData]) -> None:
-        self._ranks = ranks
+    def __init__(self, ranks: Ranks, batches: Batches, leased: Callable[[], LeasedData]) -> None:
+        self._ranks, self._batches = ranks, batches
         self._leased = leased
 
     def batch(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
@@ -29,12 +31,14 @@ class IslandData:
         sizes = self._ranks.meet("data.batch", int(num_samples))
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
+        sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
         samples = self._ranks.on_root(
             lambda: self._leased().batch(sum(sizes), shuffle_seed=shuffle_seed), may_wait=True
         )
         if samples is None:
             return None
-        start = sum(sizes[: self._ranks.rank])
+        own = next(i for i, batch in enumerate(self._batches) if self._ranks.rank in batch)
+        start = sum(sizes[:own])
         return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
 
     def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:

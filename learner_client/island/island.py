@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from torch import nn
 import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import torch
-from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -22,15 +22,18 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
+from learner_client.island.calls import Calls
 from learner_client.island.checkpoints import IslandState
+from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
+from learner_client.island.data_parallel import find_batches, summed
 from learner_client.island.inner_state import IslandInnerState
-from learner_client.island.parameters import IslandParameters
+from learner_client.island.parameters import IslandParameters, reshard
 from learner_client.island.ranks import Ranks
 from learner_client.learner import Learner
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.inner_state import InnerState
-from learner_client.model.parameters import without_ddp
+from learner_client.model.parts import Model, module_of, parts_of
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
@@ -44,9 +47,6 @@ _LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_Step = tuple[int, float | None, int | None]
-"""One rank's tokens, loss and samples."""
-
 
 class Island(Batching):
     """Connects all ranks of a distributed job to a run as one learner. Use it like ``Learner``.
@@ -55,7 +55,7 @@ class Island(Batching):
 
         with Island(model, address="127.0.0.1:50051", learner_id="island-0") as island:
             while not (island.finished or island.draining):
-                ...  # your own step, under DDP or FSDP2
+                ...  # your own step, in any parallelism
                 island.step(num_tokens=batch.numel(), loss=loss.item())  # this rank's
 
     Every rank must create it, enter it and make the same calls in the same order. All ranks get the
@@ -66,10 +66,15 @@ class Island(Batching):
     all ranks. Otherwise ranks could see the run end at different steps and hang.
 
     Args:
-        model: a ``DistributedDataParallel`` model, or one with DTensors from ``fully_shard``.
+        model: this rank's model under DDP, FSDP2, tensor or expert parallelism, or its pipeline
+            stage, or a list of its stages. Parameters have the names of the whole model.
         optimizer: as for ``Learner``.
         learner_id: stable id of the whole island. Defaults to ``DILOCO_LEARNER_ID``.
-        tokens_per_step: as for ``Learner``, counting only this rank's tokens.
+        tokens_per_step: as for ``Learner``, counting only the tokens of this rank's batch.
+        data_parallel: this rank's data-parallel rank, and their number. Ranks with the same one
+            train on the same batch. By default it follows from the model's wrappers and meshes.
+        tied_weights: groups of names that mean one parameter on different pipeline stages, the
+            same on all ranks. The first name of a group is the first in the whole model.
         scheduler: as for ``Learner``. It is stepped on every rank.
         embedding_names: as for ``Learner``, without DDP's ``module.`` prefix.
         frozen_weights: as for ``Learner``.
@@ -79,12 +84,13 @@ class Island(Batching):
         stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
         rank_timeout_s: seconds to wait for another rank.
-        **options: other ``Learner`` arguments, except ``training_state``. Only rank 0 uses them,
-            so callbacks run only there.
+        **options: other ``Learner`` arguments, except ``training_state``. All ranks use
+            ``security`` and ``connections``. Only rank 0 uses the rest, so callbacks run there.
 
     Attributes:
-        rank: this process's rank. Only rank 0 connects to the synchronizer.
+        rank: this process's rank. Only rank 0 joins and reports.
         world_size: number of ranks.
+        data_parallel: this rank's data-parallel rank, and their number.
         data: this rank's samples, in a run with ``data_mode = leases``.
 
     Raises:
@@ -99,11 +105,13 @@ class Island(Batching):
 
     def __init__(
         self,
-        model: nn.Module,
+        model: Model,
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         learner_id: str | None = None,
         tokens_per_step: int | Callable[[], int] | None = None,
+        data_parallel: tuple[int, int] | None = None,
+        tied_weights: Iterable[Sequence[str]] = (),
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
@@ -123,38 +131,59 @@ class Island(Batching):
                 "optimizer, and further objects as stateful",
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
-        self.rank, self._rank, self.world_size = ranks.rank, ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
-        self._meter = OverheadMeter()
-        self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
+        self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
+        self._uses_grpc = options.get("mode") != "local"
+        module = ranks.on_each(lambda: module_of(model))
+        self._place_ranks(model, data_parallel)
+        self._hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
         defaults = read_environment(options.get("environ", os.environ))
         copies = optimizer_options(inner_state, self._hooks, weight_copies)
-        self._parameters = IslandParameters(
-            ranks,
-            model,
-            embedding_names,
-            frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
-            check_updates=check_updates,
-            **copies,
-        )
-        self._schedule = GlobalSchedule(scheduler)
-        self._uses_grpc = options.get("mode") != "local"
         self._set_up_supervision(defaults.stop_timeout_s)
-        self.data = IslandData(ranks, lambda: self._root_learner.data)
-        if (local := inner_state or self._hooks.inner_state) is not None:
-            own = without_ddp(model), local, stateful, self._position, copies["weight_copies"]
-            self._training = IslandState(ranks, *own)
-            options["inner_state"] = IslandInnerState(ranks, self._parameters, local)
-        options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
-        options["stateful"] = self._training or stateful
+        with contextlib.ExitStack() as on_failure:
+            self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
+            self._parameters = IslandParameters(
+                ranks,
+                self._calls,
+                module,
+                embedding_names=embedding_names,
+                tied_weights=tied_weights,
+                batches=None if data_parallel is None else self._batches,
+                search=search_of(defaults, options),
+                frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
+                check_updates=check_updates,
+                **copies,
+            )
+            if (local := inner_state or self._hooks.inner_state) is not None:
+                own = module, local, stateful, self._position, copies["weight_copies"]
+                self._training = IslandState(ranks, *own)
+                options["inner_state"] = IslandInnerState(
+                    ranks, self._calls, self._parameters, local
+                )
+            options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
+            options |= {"learner_id": learner_id, "stateful": self._training or stateful}
+            self._create_learner(parts_of(model)[0], copies.get("optimizers", ()), options)
+            on_failure.pop_all()
 
+    def _place_ranks(self, model: Model, given: tuple[int, int] | None) -> None:
+        ranks = self._ranks
+        reshard(parts_of(model))
+        self._batches = batches = find_batches(ranks, parts_of(model), given)
+        self._rank = next(index for index, each in enumerate(batches) if ranks.rank in each)
+        self.rank, self.world_size = ranks.rank, ranks.world_size
+        self.data_parallel = self._rank, len(batches)
+        self.data = IslandData(ranks, batches, lambda: self._root_learner.data)
+
+    def _create_learner(
+        self, first_part: nn.Module, optimizers: Sequence[Optimizer], options: Mapping[str, Any]
+    ) -> None:
         def create() -> bool:
-            self._learner = Learner(self._parameters, learner_id=learner_id, **options)
-            self._probe.attach(model, copies.get("optimizers", ()))
+            self._learner = Learner(self._parameters, **options)
+            self._probe.attach(first_part, optimizers)
             self._learner._probe = self._probe
             return self._learner._has_checkpoints
 
-        self._has_checkpoints = ranks.on_root(create)
+        self._has_checkpoints = self._ranks.on_root(create)
 
     def _set_up_supervision(self, stop_timeout_s: float) -> None:
         self._termination = termination.Termination()
@@ -174,9 +203,10 @@ class Island(Batching):
         """Like ``Learner.step``. It waits for the other ranks, but never for the synchronizer.
 
         Args:
-            num_tokens: this rank's tokens. The sum over ranks sets the island's merge weight. If
-                ranks share a batch, as in tensor parallelism, all but one must pass 0.
-            loss: this rank's loss, in nats per token. The token-weighted mean is reported.
+            num_tokens: the tokens of this rank's batch. The sum over the batches sets the island's
+                merge weight. Of the ranks that share a batch, the highest number counts.
+            loss: this rank's loss, in nats per token, if it has one. The token-weighted mean over
+                the batches is reported.
             num_samples: this rank's leased samples. Pass it on all ranks or on none.
         """
         self._hooks.check_unhooked()
@@ -197,7 +227,7 @@ class Island(Batching):
         )
         self._watchdog.on_step()
         steps = self._ranks.meet("step", (own, termination.is_requested()))
-        tokens, mean_loss, samples = _summed([step for step, _ in steps])
+        tokens, mean_loss, samples = summed([step for step, _ in steps], self._batches)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
         if is_terminated := any(is_requested for _, is_requested in steps):
             termination.request()
@@ -235,7 +265,10 @@ class Island(Batching):
         return global_step
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """Returns ``Learner.state_dict`` on rank 0 and ``{}`` elsewhere. Not a collective."""
+        """Returns ``Learner.state_dict`` on rank 0 and ``{}`` elsewhere. Not a collective.
+
+        It has the versions of the published copies but not their values, which lie on all ranks.
+        """
         return {} if self._learner is None else self._learner.state_dict()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
@@ -254,11 +287,11 @@ class Island(Batching):
     def rank_shard(self) -> tuple[int, int]:
         """The pair (index, count). With fixed shards, this rank reads ``samples[index::count]``.
 
-        Together the ranks cover ``samples[shard::num_learners]``, so islands of different sizes
-        never overlap.
+        Ranks that share a batch get the same pair. Together the ranks cover
+        ``samples[shard::num_learners]``, so islands of different sizes never overlap.
         """
-        num_learners = self.settings.num_learners
-        return self.shard + num_learners * self.rank, num_learners * self.world_size
+        num_learners, (index, count) = self.settings.num_learners, self.data_parallel
+        return self.shard + num_learners * index, num_learners * count
 
     @property
     def finished(self) -> bool:
@@ -363,7 +396,7 @@ class Island(Batching):
                 )
             except (DilocoError, ValueError) as error:  # ValueError: the groups are destroyed.
                 _LOG.warning("rank %d: no last checkpoint was written: %s", self.rank, error)
-        self._parameters.copies.wait_for_root()
+        self._calls.wait_for_root()
         self._leave(reason, timeout_s)
 
     def _leave(self, reason: str, timeout_s: float = 5.0) -> None:
@@ -373,7 +406,7 @@ class Island(Batching):
             if self._learner is not None:
                 self._learner.close(reason, timeout_s)
         finally:
-            self._parameters.copies.close()
+            self._calls.close()
             if self._training is not None:
                 self._training.close()
             self._supervision.close()
@@ -398,21 +431,6 @@ class Island(Batching):
     def _root_learner(self) -> Learner:
         assert self._learner is not None, "on rank 0"
         return self._learner
-
-
-def _summed(steps: Sequence[_Step]) -> _Step:
-    """Combines the ranks' steps into the island's step."""
-    tokens, _, samples = zip(*steps, strict=True)
-    counted = [n for n in samples if n is not None]
-    if min(*tokens, *counted, 0) < 0 or len(counted) not in (0, len(steps)):
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"by rank, num_tokens is {tokens} and num_samples {samples}; each must be >= 0, and "
-            "num_samples must be given by all ranks or by none",
-        )
-    losses = [(n, loss) for n, loss, _ in steps if n and loss is not None]
-    mean = sum(n * loss for n, loss in losses) / sum(n for n, _ in losses) if losses else None
-    return sum(tokens), mean, sum(counted) if counted else None
 
 
 def _state_of(learner: Learner) -> dict[str, Any]:

@@ -1,31 +1,35 @@
-"""Communication inside an island: rank 0 broadcasts commands, and all ranks execute them.
+"""The training threads of an island: rank 0 broadcasts commands, and all ranks execute them.
 
-Only rank 0 is connected to the synchronizer, so only it knows which collectives a call needs. It
-announces each collective, and finally the call's result or error. Messages are JSON in tensors,
-because torch's object collectives load pickles.
+Only rank 0 has the control stream, so only it knows which collectives a call needs. It
+announces each collective, and finally the call's result or error.
 """
 
 from __future__ import annotations
 
 import contextlib
 import copy
-import json
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
-import torch
 import torch.distributed as dist
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError, reason_of
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.island.frames import (
+    HEAD_BYTES,
+    decode_error,
+    encode_error,
+    frame_of,
+    reaching_ranks,
+    size_of,
+    tensor_of,
+    value_of,
+)
 
 T = TypeVar("T")
 
 ROOT_RANK: Final = 0
-_FRAME_BYTES: Final = 256
-"""A frame up to this size, including its length, takes one collective. A longer one takes two."""
-_LENGTH_BYTES: Final = 8
 
 
 class Ranks:
@@ -39,7 +43,6 @@ class Ranks:
         world_size: number of ranks.
         timeout_s: seconds to wait for another rank.
         bulk: the group for the tensors of commands.
-        pulls: the group for the shards of pushes, which travel between background threads.
         orders: the handler that the other ranks run for each command, by name.
     """
 
@@ -52,10 +55,7 @@ class Ranks:
             )
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.timeout_s = timeout_s
-        timeout = timedelta(seconds=timeout_s)
-        self._control = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
-        self.bulk = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
-        self.pulls = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+        self._control, self.bulk = self.new_group(), self.new_group()
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
         # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
@@ -71,20 +71,25 @@ class Ranks:
         """Whether rank 0 may call `order` now."""
         return self._are_listening
 
+    def new_group(self) -> dist.ProcessGroup:
+        """Returns another gloo group of all ranks. A collective."""
+        timeout = timedelta(seconds=self.timeout_s)
+        return cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+
     def for_another_thread(self) -> Ranks:
         """Returns ranks whose `share` and `on_each` may run beside these. A collective."""
-        other, timeout = copy.copy(self), timedelta(seconds=self.timeout_s)
-        other._control = cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+        other = copy.copy(self)
+        other._control = self.new_group()
         return other
 
     def share(self, value: T) -> list[T]:
         """Returns every rank's JSON value, by rank. A collective."""
-        frame = _frame(value)
-        frames = self._all_gather(frame[:_FRAME_BYTES])
-        longest = max(map(_size_of, frames))
-        if longest > _FRAME_BYTES:
+        frame = frame_of(value)
+        frames = self._all_gather(frame[:HEAD_BYTES])
+        longest = max(map(size_of, frames))
+        if longest > HEAD_BYTES:
             frames = self._all_gather(frame.ljust(longest))
-        return [json.loads(x[_LENGTH_BYTES:]) for x in frames]
+        return [value_of(x) for x in frames]
 
     def meet(self, call: str, value: T) -> list[T]:
         """Like `share`, but raises ``UsageError`` on all ranks if they are in different calls."""
@@ -102,11 +107,11 @@ class Ranks:
         try:
             result = work()
         except Exception as error:
-            self.share(_encode_error(error, self.rank))
+            self.share(encode_error(error, self.rank))
             raise
         errors: list[list[Any]] = self.share([])
         if any(errors):
-            raise _decode_error(next(filter(None, errors)))
+            raise decode_error(next(filter(None, errors)))
         return result
 
     def on_root(self, work: Callable[[], T], *, may_wait: bool = False) -> T:
@@ -128,7 +133,7 @@ class Ranks:
         except Exception as error:
             with (
                 contextlib.suppress(DilocoError),
-                self.order("raise", _encode_error(error, self.rank)),
+                self.order("raise", encode_error(error, self.rank)),
             ):
                 self._are_listening = False
             raise
@@ -160,7 +165,7 @@ class Ranks:
             if name == "return":
                 return arguments[0]
             if name == "raise":
-                raise _decode_error(arguments[0])
+                raise decode_error(arguments[0])
             try:
                 self.orders[name](*arguments)
             except DilocoError as error:
@@ -187,56 +192,16 @@ class Ranks:
             thread.join()
 
     def _broadcast(self, message: list[Any]) -> list[Any]:
-        frame = _frame(message)
+        frame = frame_of(message)
         with reaching_ranks():
-            dist.broadcast(_tensor(frame)[:_FRAME_BYTES], ROOT_RANK, self._control)
-            if _size_of(frame) > _FRAME_BYTES:
-                frame = frame.ljust(_size_of(frame))
-                dist.broadcast(_tensor(frame)[_FRAME_BYTES:], ROOT_RANK, self._control)
-        return list(json.loads(frame[_LENGTH_BYTES:]))
+            dist.broadcast(tensor_of(frame)[:HEAD_BYTES], ROOT_RANK, self._control)
+            if size_of(frame) > HEAD_BYTES:
+                frame = frame.ljust(size_of(frame))
+                dist.broadcast(tensor_of(frame)[HEAD_BYTES:], ROOT_RANK, self._control)
+        return list(value_of(frame))
 
     def _all_gather(self, frame: bytearray) -> list[bytearray]:
         frames = [bytearray(len(frame)) for _ in range(self.world_size)]
         with reaching_ranks():
-            dist.all_gather([_tensor(x) for x in frames], _tensor(frame), self._control)
+            dist.all_gather([tensor_of(x) for x in frames], tensor_of(frame), self._control)
         return frames
-
-
-@contextlib.contextmanager
-def reaching_ranks() -> Iterator[None]:
-    """Turns a failed collective into ``UNAVAILABLE``."""
-    try:
-        yield
-    except RuntimeError as error:
-        raise DilocoError(
-            Reason.UNAVAILABLE,
-            "a rank of this island died or timed out; let this process exit so that torchrun "
-            f"--max-restarts can restart the island: {error}",
-        ) from error
-
-
-def _frame(value: object) -> bytearray:
-    """Encodes the length and the JSON, padded with spaces to the minimum frame size."""
-    body = json.dumps(value).encode()
-    return bytearray(len(body).to_bytes(_LENGTH_BYTES) + body).ljust(_FRAME_BYTES)
-
-
-def _size_of(frame: bytearray) -> int:
-    return _LENGTH_BYTES + int.from_bytes(frame[:_LENGTH_BYTES])
-
-
-def _tensor(frame: bytearray) -> torch.Tensor:
-    return torch.frombuffer(frame, dtype=torch.uint8)
-
-
-def _encode_error(error: Exception, rank: int) -> list[Any]:
-    if isinstance(error, DilocoError):
-        return [isinstance(error, UsageError), error.reason, error.message, error.details]
-    return [False, Reason.INTERNAL, f"rank {rank} raised {error!r}; see its log", {}]
-
-
-def _decode_error(errors: Sequence[Any]) -> DilocoError:
-    is_usage, reason, message, details = errors
-    error = (UsageError if is_usage else DilocoError)(reason_of(reason), message)
-    error.details = details
-    return error

@@ -1,189 +1,103 @@
-"""Moves blocks between the ranks' local tensors and a vector in rank 0's host memory.
+"""Moves blocks between the ranks' local tensors and their ranges, from host to host.
 
-Messages go from host to host. No device ever holds more than its own blocks.
+No device ever holds more than its own blocks. A *flat* vector has a rank's blocks end to end, in
+the order of their owners.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from learner_client.island.blocks import Block
-from learner_client.island.ranks import ROOT_RANK, Ranks, reaching_ranks
+from learner_client.island.blocks import Block, Blocks, Routing, all_of
+from learner_client.island.calls import Call
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.side_stream import HostCopy, SideStream, slabs_of
+from learner_client.model.parameters import copy_all
 
 Local = Callable[[str], Tensor]
-"""Returns this rank's local tensor for a parameter name."""
+"""Returns this rank's local tensor of a name."""
 
 
-class Gather:
-    """Copies this rank's blocks and sends them to rank 0 asynchronously. A collective.
-
-    Args:
-        ranks: the island's ranks.
-        blocks: the blocks of each rank.
-        local: returns the tensors to read from.
-        dtype: dtype of the vector.
-    """
-
-    def __init__(
-        self, ranks: Ranks, blocks: Sequence[Sequence[Block]], local: Local, dtype: torch.dtype
-    ) -> None:
-        self._blocks = [[x for x in own if not x.is_replica] for own in blocks]
-        self._lock = threading.Lock()
-        self._works: list[dist.Work | None] = []
-        flat = _packed(_local_views(self._blocks[ranks.rank], local), dtype)
-        self._flats = {ranks.rank: flat}
-        with reaching_ranks():
-            if ranks.is_root:
-                for rank, own in enumerate(self._blocks):
-                    if own and rank != ROOT_RANK:
-                        self._flats[rank] = room_for(own, dtype)
-                        self._works.append(dist.irecv(self._flats[rank], rank, ranks.bulk))
-            elif flat.numel():
-                self._works.append(dist.isend(flat, ROOT_RANK, ranks.bulk))
-        self._failure: RuntimeError | None = None
-
-    def wait(self) -> None:
-        """Waits for this rank's transfers. Any thread may call it, any number of times."""
-        with self._lock, reaching_ranks():
-            works, self._works = self._works, []  # gloo allows only one wait per message.
-            try:
-                _wait_for(works)
-            except RuntimeError as error:
-                self._failure = error
-            if self._failure is not None:
-                raise self._failure
-
-    def assemble(self, vector: Tensor) -> None:
-        """Waits and fills the fragment's vector (CPU, one dimension). Only rank 0 calls it."""
-        self.wait()
-        for rank, flat in self._flats.items():
-            unpack(flat, [x.within(vector) for x in self._blocks[rank]])
+def size_of(blocks: Blocks) -> int:
+    """Returns the number of elements of a flat vector."""
+    return sum(block.num_elements for block in all_of(blocks))
 
 
-def copy_to_host(blocks: Sequence[Block], local: Local, side: SideStream | None) -> HostCopy:
-    """Copies this rank's blocks into one fp32 vector. With ``side``, it does not wait for it."""
-    views = _local_views(blocks, local)
-    if side is None:
-        return HostCopy(slabs_of(_packed(views, torch.float32)))
-    flat = torch.empty(_size_of(blocks), dtype=torch.float32, device=side.device)
-    return side.to_host(_pack(views, flat))
-
-
-def split_by_rank(
-    blocks: Sequence[Sequence[Block]], dtype: torch.dtype, vector: Tensor
-) -> list[Tensor]:
-    """Returns each rank's blocks of a fragment's vector, laid end to end."""
-    if _are_replicated(blocks):
-        return [vector.to(dtype)] * len(blocks)
-    return [_packed([x.within(vector) for x in own], dtype) for own in blocks]
-
-
-def scatter(
-    ranks: Ranks,
-    blocks: Sequence[Sequence[Block]],
-    local: Local,
-    dtype: torch.dtype,
-    vector: Tensor | None,
-) -> None:
-    """Overwrites every rank's blocks from rank 0's ``vector``. A collective; see `Gather`."""
-    own = blocks[ranks.rank]
-    flats = None if vector is None else split_by_rank(blocks, dtype, vector)
-    flat = room_for(own, dtype) if flats is None else flats[ROOT_RANK]
-    _distribute(ranks, blocks, flats, slabs_of(flat))
-    unpack(flat, _local_views(own, local))
-
-
-def scatter_update(
-    ranks: Ranks,
-    fragment: int,
-    blocks: Sequence[Sequence[Block]],
-    local: Local,
-    *,
-    flats: Sequence[Tensor] | None,
-    side: SideStream | None,
-) -> None:
-    """Like `scatter`, for rank 0's fp32 ``flats`` from `split_by_rank`.
-
-    With ``side``, a rank receives into pinned memory and does not wait for the copy to its device.
-    """
-    own = blocks[ranks.rank]
-    if side is None:
-        flat = room_for(own, torch.float32) if flats is None else flats[ROOT_RANK]
-        _distribute(ranks, blocks, flats, slabs_of(flat))
-    else:
-        if flats is None:
-            slabs = side.pinned(_size_of(own))
-        else:
-            slabs = side.staged(fragment, flats[ROOT_RANK])
-        _distribute(ranks, blocks, flats, slabs)
-        flat = side.to_device(slabs)
-    unpack(flat, _local_views(own, local))
-
-
-def _distribute(
-    ranks: Ranks,
-    blocks: Sequence[Sequence[Block]],
-    flats: Sequence[Tensor] | None,
-    own: Sequence[Tensor],
-) -> None:
-    """Sends rank 0's ``flats`` into the slabs, ``own``, of the other ranks."""
-    with reaching_ranks():
-        if _are_replicated(blocks):
-            works = [dist.broadcast(slab, ROOT_RANK, ranks.bulk, async_op=True) for slab in own]
-        elif flats is None:
-            works = [dist.irecv(slab, ROOT_RANK, ranks.bulk) for slab in own]
-        else:
-            works = [
-                dist.isend(slab, rank, ranks.bulk)
-                for rank, flat in enumerate(flats)
-                if rank != ROOT_RANK
-                for slab in slabs_of(flat)
-            ]
-        _wait_for(works)
-
-
-def _are_replicated(blocks: Sequence[Sequence[Block]]) -> bool:
-    first, *others = blocks
-    return all(len(own) == len(first) and all(x.is_replica for x in own) for own in others)
-
-
-def _wait_for(works: Sequence[dist.Work | None]) -> None:
-    for work in works:
-        assert work is not None, "every rank is in the group"
-        work.wait()
-
-
-def _local_views(blocks: Sequence[Block], local: Local) -> list[Tensor]:
-    return [local(x.piece.tensor)[x.in_local] for x in blocks]
-
-
-def _size_of(blocks: Sequence[Block]) -> int:
-    return sum(x.num_elements for x in blocks)
-
-
-def room_for(blocks: Sequence[Block], dtype: torch.dtype) -> Tensor:
-    """Returns an uninitialized host vector for blocks that are laid end to end."""
-    return host_vector(_size_of(blocks), dtype)
-
-
-def _packed(views: Sequence[Tensor], dtype: torch.dtype) -> Tensor:
-    return _pack(views, host_vector(sum(view.numel() for view in views), dtype))
-
-
-def _pack(views: Sequence[Tensor], flat: Tensor) -> Tensor:
-    for part, view in zip(flat.split_with_sizes([x.numel() for x in views]), views, strict=True):
-        part.view(view.shape).copy_(view)
+def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
+    """Copies blocks of the local tensors into a flat vector, and returns that."""
+    own = all_of(blocks)
+    copy_all(zip(_cut(flat, own), (local(x.name)[x.index] for x in own), strict=True))
     return flat
 
 
-def unpack(flat: Tensor, views: Sequence[Tensor]) -> None:
-    """Copies consecutive parts of a vector into the views."""
-    for part, view in zip(flat.split_with_sizes([x.numel() for x in views]), views, strict=True):
-        view.copy_(part.view(view.shape))
+def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
+    """Undoes `pack`."""
+    own = all_of(blocks)
+    copy_all(zip((local(x.name)[x.index] for x in own), _cut(flat, own), strict=True))
+
+
+def gather(call: Call, rank: int, routing: Routing, flat: Tensor) -> Tensor:
+    """Sends the flat vector of ``routing.reads`` to the owners, and returns this rank's range."""
+    sends, sources = _by_rank(flat, routing.reads), routing.sources
+    own = sends.pop(rank, None)
+    if own is not None and sources.keys() == {rank} and _is_in_order(sources[rank]):
+        call.exchange(sends, {})
+        return own
+    vector = host_vector(routing.size, flat.dtype)
+    direct = {k: _span(vector, x) for k, x in sources.items() if k != rank and _is_in_order(x)}
+    others = {k: x for k, x in sources.items() if k != rank and k not in direct}
+    packed = _by_rank(host_vector(size_of(others), flat.dtype), others)
+    call.exchange(sends, direct | packed)
+    for source, part in (packed if own is None else packed | {rank: own}).items():
+        blocks = sources[source]
+        copy_all(zip((x.within(vector) for x in blocks), _cut(part, blocks), strict=True))
+    return vector
+
+
+def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
+    """Sends this rank's range to its holders, and returns the flat vector of ``routing.writes``."""
+
+    def packed(blocks: Sequence[Block], out: Tensor | None = None) -> Tensor:
+        if out is None and _is_in_order(blocks):
+            return _span(vector, blocks)
+        out = host_vector(size_of({rank: blocks}), vector.dtype) if out is None else out
+        copy_all(zip(_cut(out, blocks), (x.within(vector) for x in blocks), strict=True))
+        return out
+
+    sends = {k: packed(x) for k, x in routing.targets.items() if k != rank}
+    if routing.writes.keys() == {rank}:
+        call.exchange(sends, {})
+        return packed(routing.targets[rank])
+    flat = host_vector(size_of(routing.writes), vector.dtype)
+    receives = _by_rank(flat, routing.writes)
+    if rank in receives:
+        packed(routing.targets[rank], receives.pop(rank))
+    call.exchange(sends, receives)
+    return flat
+
+
+def _by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
+    sizes = [sum(x.num_elements for x in each) for each in blocks.values()]
+    return dict(zip(blocks, torch.split_with_sizes(flat, sizes), strict=True))
+
+
+def _cut(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
+    parts = torch.split_with_sizes(flat, [x.num_elements for x in blocks])
+    return [part.view(x.shape) for part, x in zip(parts, blocks, strict=True)]
+
+
+def _is_in_order(blocks: Sequence[Block]) -> bool:
+    """Whether blocks lie in their range as in a flat vector, so that they need no copy."""
+    at = blocks[0].offset
+    for block in blocks:
+        last = sum((n - 1) * step for n, step in zip(block.shape, block.strides, strict=True))
+        if block.offset != at or last + 1 != block.num_elements:
+            return False
+        at += block.num_elements
+    return True
+
+
+def _span(vector: Tensor, blocks: Sequence[Block]) -> Tensor:
+    return vector.narrow(0, blocks[0].offset, sum(x.num_elements for x in blocks))

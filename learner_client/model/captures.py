@@ -10,7 +10,7 @@ import torch
 from learner_client.core.learner_core import AnswerPush, Stamp
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, weakref_slot=True, kw_only=True)
 class Capture:
     """A copy of a fragment in a reused host buffer.
 

@@ -63,7 +63,9 @@ def can_share(parameter: Tensor) -> bool:
     if placements is None:
         is_plain = type(parameter.data) is Tensor and type(parameter) in (nn.Parameter, Tensor)
     else:
-        is_plain = all(type(x).__name__ in ("Shard", "Replicate") for x in placements)
+        is_plain = all(
+            type(x).__name__ in ("Shard", "_StridedShard", "Replicate") for x in placements
+        )
     return (
         is_plain
         and parameter.dtype in _LOSSLESS_IN_FP32

@@ -7,11 +7,10 @@ pickled.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 import torch
-from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
@@ -27,7 +26,8 @@ from learner_client.model.optimizers import (
     parameters_of,
     slots_of,
 )
-from learner_client.model.parameters import plain_name, without_ddp
+from learner_client.model.parameters import plain_name
+from learner_client.model.parts import Model, module_of
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
@@ -76,11 +76,12 @@ class OptimizerState:
     Tensors are named ``optimizer.<parameter name>.<key>``, such as ``optimizer.0.weight.exp_avg``.
     ``step`` and other numbers become zero-dimensional tensors. Hyperparameters (``param_groups``)
     are not included, and a parameter that was never trained has no state. For a DTensor, the state
-    is this rank's shard, which ``Island`` gathers. Quantized state, such as that of torchao's
-    low-bit AdamW, is captured as plain values and quantized again when it is restored.
+    is this rank's shard, and ``Island`` combines the shards. Quantized state, such as that of
+    torchao's low-bit AdamW, is captured as plain values and quantized again when restored.
 
     Args:
-        model: provides the parameter names. Tied parameters use their first name.
+        model: provides the parameter names. Tied parameters use their first name. It may be a list
+            of model parts, as for ``Island``.
         optimizer: one optimizer, or several with disjoint parameters. For a wrapper, the state of
             the wrapped optimizer is used.
         weight_copies: as for ``Learner``. Needed if the optimizer steps copies of the parameters
@@ -96,12 +97,12 @@ class OptimizerState:
 
     def __init__(
         self,
-        model: nn.Module,
+        model: Model,
         optimizer: Optimizer | Sequence[Optimizer],
         *,
         weight_copies: WeightCopiesAdapter | None = None,
     ) -> None:
-        self._model = without_ddp(model)
+        self._model = module_of(model)
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
         self.weight_copies = weight_copies
         if not self.optimizers:
@@ -124,6 +125,10 @@ class OptimizerState:
             UsageError: ``CONFIG_INVALID`` if the optimizer keeps state that belongs to no
                 parameter, or that is neither a tensor nor a number.
         """
+        return self.capture_some(lambda _: True)
+
+    def capture_some(self, is_wanted: Callable[[str], bool]) -> dict[str, torch.Tensor]:
+        """Like `capture`, for the parameters whose names are wanted."""
         parameters = self._local_parameters()
         known = {id(parameter) for _, parameter in parameters.values()}
         for optimizer in {optimizer for optimizer, _ in parameters.values()}:
@@ -135,10 +140,10 @@ class OptimizerState:
         return {
             f"{PREFIX}{name}.{key}": _copied(value, f"{name}.{key}")
             for name, held in parameters.items()
+            if is_wanted(name)
             for key, value in _flat_slots(*held).items()
         }
 
-    @torch.no_grad()
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``InnerState``; the optimizer's state may still be empty.
 
@@ -146,6 +151,11 @@ class OptimizerState:
             UsageError: ``LAYOUT_MISMATCH`` if names, keys, shapes or dtypes do not match this
                 optimizer, ``NON_FINITE`` if a value is NaN or infinite.
         """
+        self.prepare_restore(state)()
+
+    @torch.no_grad()
+    def prepare_restore(self, state: Mapping[str, torch.Tensor]) -> Callable[[], None]:
+        """Raises as `restore` and changes nothing. It returns the function that restores."""
         # A restarted script may not have added a parameter group yet; its state starts fresh.
         known = {plain_name(name) for name, _ in self._model.named_parameters()}
         local = self._local_parameters()
@@ -160,15 +170,24 @@ class OptimizerState:
             name: _checked(name, given[name], *local[name], may_keep=may_keep)
             for name in local.keys() & given
         }
-        for name, (optimizer, parameter) in local.items():
-            if name not in checked:
-                optimizer.state.pop(parameter, None)
-                continue
-            slots = checked[name]
-            if not isinstance(optimizer, LBFGS):
-                slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
-            optimizer.state[parameter] = slots
-            note_progress()
+
+        @torch.no_grad()
+        def restore() -> None:
+            for name, (optimizer, parameter) in local.items():
+                if name not in checked:
+                    optimizer.state.pop(parameter, None)
+                    continue
+                slots = checked[name]
+                if not isinstance(optimizer, LBFGS):
+                    slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
+                optimizer.state[parameter] = slots
+                note_progress()
+
+        return restore
+
+    def local_names(self) -> set[str]:
+        """Returns the names of the parameters whose state this rank keeps."""
+        return set(self._local_parameters())
 
     @property
     def is_partitioned(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
@@ -130,6 +130,8 @@ class ModuleParameters:
     Attributes:
         specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
         named: the same parameters by name.
+        frozen: the frozen parameters that learners compare, by name.
+        shares_frozen: whether a new run is to merge those too.
         module: the model.
         replacement: detects weights that were replaced from outside.
         side_stream: the transfers to and from the model's GPU; None unless it is on exactly one.
@@ -167,12 +169,12 @@ class ModuleParameters:
         self.named = {found[0]: parameter for parameter, found in mergeable.items()}
         self.module = model
         self._tensors = tuple(self.specs[found[0]] for found in merged.values())
-        self._frozen = {
+        self.frozen = {
             found[0]: p
             for p, found in names.items()
             if p not in merged and frozen_weights != "local"
         }
-        self._shares_frozen = shares_frozen(
+        self.shares_frozen = shares_frozen(
             frozen_weights, model, names, has_optimizer=bool(optimizers)
         )
         self._copies = WeightCopies(optimizers, weight_copies)
@@ -191,25 +193,25 @@ class ModuleParameters:
         """See ``Parameters``."""
         return self._tensors
 
-    def frozen_tensors(
-        self, whole: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, tensor: tensor
-    ) -> tuple[FrozenTensor, ...]:
-        """See ``KnowsModel``; ``whole`` gathers a sharded parameter, given with its name."""
+    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``."""
         return tuple(
             FrozenTensor(
                 name=name,
                 digest=digest,
                 spec=self.specs.get(name),
-                shared=self._shares_frozen and name in self.specs,
+                shared=self.shares_frozen and name in self.specs,
             )
-            for name, parameter in self._frozen.items()
-            if (digest := digest_of_weights(whole(name, parameter))) is not None
+            for name, parameter in self.frozen.items()
+            if (digest := digest_of_weights(parameter)) is not None
         )
 
     def check_step(self, layout: Layout) -> None:
         """See ``KnowsModel``."""
         if self._num_steps % CHECK_EVERY == 0:
-            check_all_merged(self.module, {self.named[spec.name] for spec in layout.tensors})
+            # A pipeline stage has only some of the tensors, and tied ones under another name.
+            names = (name for spec in layout.tensors for name in (spec.name, *spec.aliases))
+            check_all_merged(self.module, {self.named[x] for x in names if x in self.named})
         self._num_steps += 1
         if self._survival is not None:
             self._survival.on_step()
@@ -253,7 +255,7 @@ class ModuleParameters:
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
-        _copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
+        copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
         """Reads a fragment into a capture. On a single GPU, it does not wait for the transfer."""
@@ -277,18 +279,11 @@ class ModuleParameters:
         side = self.side_stream
         flat = vector if side is None else side.to_device(side.staged(fragment.index, vector))
         with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
-            _copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
+            copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
         """See ``Parameters``."""
-        # Master weights that were created after the last write began as the rounded parameter.
-        with_master = self._with_master.get(fragment.index)
-        dtypes = [
-            self.weights(piece.tensor).dtype
-            if with_master is None or piece.tensor in with_master
-            else self.named[piece.tensor].dtype
-            for piece in fragment.pieces
-        ]
+        dtypes = [self.written_dtype(fragment.index, piece.tensor) for piece in fragment.pieces]
         if all(dtype in (torch.float32, torch.float64) for dtype in dtypes):
             return vector
         view = host_vector(vector.numel())
@@ -296,6 +291,13 @@ class ModuleParameters:
         for (_, source), (_, target), dtype in parts:
             _round(source.view(-1), dtype, out=target.view(-1))
         return view
+
+    def written_dtype(self, fragment: int, name: str) -> torch.dtype:
+        """Returns the dtype to which a parameter's last update in a fragment was rounded."""
+        # Master weights that were created after the last write began as the rounded parameter.
+        with_master = self._with_master.get(fragment)
+        is_master = with_master is None or name in with_master
+        return (self.weights(name) if is_master else self.named[name]).dtype
 
     def _part_of(self, piece: Piece) -> torch.Tensor:
         weights = self.weights(piece.tensor)
@@ -326,7 +328,7 @@ def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> Non
     copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
 
 
-def _copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
     alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
     for target, source in pairs:

@@ -29,6 +29,12 @@ _MAX_HEADER_BYTES: Final = 100_000_000  # The library's limit.
 _MAX_DIMENSIONS: Final = 64
 _PLAIN_DTYPE: Final = re.compile(r"torch\.(bool|complex64|(u?int|b?float)(8|16|32|64)(_e\w+)?)")
 
+Spec = tuple[str, Sequence[int], torch.dtype]
+"""A tensor's name, shape and dtype."""
+
+Allocate = Callable[[Sequence[Spec], dict[str, torch.Tensor]], Iterator[npt.NDArray[np.uint8]]]
+"""Yields the buffers for the data of tensors, each once the last is full, and fills the dict."""
+
 
 @dataclass(frozen=True, slots=True)
 class Entry:
@@ -52,29 +58,42 @@ def iter_file(entries: Sequence[Entry], metadata: Mapping[str, str]) -> Iterator
         UsageError: ``CONFIG_INVALID`` if no reader would accept so long a header.
     """
     entries = sorted(entries, key=lambda entry: -entry.dtype.itemsize)  # Keeps each one aligned.
+    yield header_of([(x.name, x.shape, x.dtype) for x in entries], metadata)
+    for entry in entries:
+        if entry.num_bytes:
+            yield entry.load().reshape(-1).view(torch.uint8).numpy().data
+
+
+def header_of(specs: Sequence[Spec], metadata: Mapping[str, str]) -> bytes:
+    """Returns the start of a safetensors file with tensors in this order. Raises as `iter_file`."""
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     start = 0
-    for entry in entries:
-        offsets = [start, start + entry.num_bytes]
-        header[entry.name] = {
-            "dtype": _dtype_code(entry.dtype),
-            "shape": entry.shape,
-            "data_offsets": offsets,
-        }
+    for name, shape, dtype in specs:
+        offsets = [start, start + prod(shape) * dtype.itemsize]
+        header[name] = {"dtype": _dtype_code(dtype), "shape": shape, "data_offsets": offsets}
         start = offsets[1]
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     if len(text) > _MAX_HEADER_BYTES:
         raise UsageError(
             Reason.CONFIG_INVALID,
-            f"listing {len(entries):,} tensors takes {len(text):,} bytes, and the limit of a "
+            f"listing {len(specs):,} tensors takes {len(text):,} bytes, and the limit of a "
             f"safetensors file is {_MAX_HEADER_BYTES:,}; shorten the parameters' names, or stack "
             "those of one shape into one parameter",
         )
-    yield len(text).to_bytes(_LENGTH_BYTES, "little") + text
-    for entry in entries:
-        if entry.num_bytes:
-            yield entry.load().reshape(-1).view(torch.uint8).numpy().data
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+
+def specs_of(header: bytes, data_bytes: int) -> list[Spec]:
+    """Undoes `header_of` for an untrusted header that ``data_bytes`` follow.
+
+    Raises:
+        ValueError: the header is invalid.
+    """
+    try:
+        return _read_header(header[_LENGTH_BYTES:], data_bytes)
+    except (KeyError, TypeError, AttributeError, RecursionError) as error:
+        raise ValueError(f"its header is invalid ({type(error).__name__})") from None
 
 
 def iter_slices(
@@ -112,12 +131,13 @@ class Reader:
 
     Args:
         num_bytes: size of the payload. It bounds the memory that the header can claim.
+        allocate: provides the memory instead.
     """
 
-    def __init__(self, num_bytes: int) -> None:
+    def __init__(self, num_bytes: int, allocate: Allocate | None = None) -> None:
         self._tensors: dict[str, torch.Tensor] = {}
         # The generator does not refer to this object, so dropping it frees the tensors at once.
-        self._buffers = _buffers_to_fill(num_bytes, self._tensors)
+        self._buffers = _buffers_to_fill(num_bytes, self._tensors, allocate or _allocate)
         self._unfilled = np.empty(0, np.uint8)
 
     def feed(self, data: Payload) -> None:
@@ -154,7 +174,7 @@ class Reader:
 
 
 def _buffers_to_fill(
-    num_bytes: int, tensors: dict[str, torch.Tensor]
+    num_bytes: int, tensors: dict[str, torch.Tensor], allocate: Allocate
 ) -> Iterator[npt.NDArray[np.uint8]]:
     """Yields the buffers for a payload in order. Each must be full before the next is taken."""
     yield (length := np.empty(_LENGTH_BYTES, np.uint8))
@@ -162,10 +182,13 @@ def _buffers_to_fill(
     if header_bytes > min(num_bytes - _LENGTH_BYTES, _MAX_HEADER_BYTES):
         raise ValueError(f"its header claims {header_bytes} bytes")
     yield (header := np.empty(header_bytes, np.uint8))
-    try:
-        specs = _read_header(header.tobytes(), num_bytes - _LENGTH_BYTES - header_bytes)
-    except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"its header is invalid ({type(error).__name__})") from None
+    start = length.tobytes() + header.tobytes()
+    yield from allocate(specs_of(start, num_bytes - len(start)), tensors)
+
+
+def _allocate(
+    specs: Sequence[Spec], tensors: dict[str, torch.Tensor]
+) -> Iterator[npt.NDArray[np.uint8]]:
     for name, shape, dtype in specs:
         try:
             tensors[name] = tensor = torch.empty(shape, dtype=dtype, device="cpu")
@@ -175,10 +198,11 @@ def _buffers_to_fill(
             yield tensor.view(-1).view(torch.uint8).numpy()
 
 
-def _read_header(text: bytes, data_bytes: int) -> list[tuple[str, list[int], torch.dtype]]:
+def _read_header(text: bytes, data_bytes: int) -> list[Spec]:
     """Returns name, shape and dtype in stored order. The tensors must tile the data exactly."""
     header = {k: v for k, v in json.loads(text).items() if k != "__metadata__"}
-    specs, position = [], 0
+    specs: list[Spec] = []
+    position = 0
     for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
         shape, dtype = list(entry["shape"]), _dtypes_by_code()[entry["dtype"]]
         if len(shape) > _MAX_DIMENSIONS or not all(type(n) is int and n >= 0 for n in shape):

@@ -73,6 +73,8 @@ class Exchange:
         self.synced: Future[None] = Future()
         self.join_progress = ProgressMeter()
         """Advances while the initial parameters or a peer's inner state are transferred."""
+        self.is_divided = False
+        """Whether the values of copies lie on the ranks of an island, and need no buffer here."""
         self.is_caught_up = False
         self.is_waiting_for_data = False
         self.non_finite_step = -1
@@ -225,6 +227,8 @@ class Exchange:
             self.counts.num_updates += 1
             self.core.observe(update.version)
             if self._newest.get(update.fragment) == update.version:
+                # A state that was saved without its published copies gets them back here.
+                self._bases.setdefault(update.fragment, update.vector)
                 return
             self._newest[update.fragment] = update.version
             self._pending.offer(update.fragment, update)
@@ -395,7 +399,7 @@ class Exchange:
 
     def _blank(self, fragment: int) -> Capture:
         assert self.layout is not None, "not joined yet"
-        num_elements = self.layout.fragments[fragment].num_elements
+        num_elements = 0 if self.is_divided else self.layout.fragments[fragment].num_elements
         buffer = self._buffers.take(num_elements)
         return Capture(
             stamp=self.core.stamp(fragment), buffer=buffer, vector=buffer.narrow(0, 0, num_elements)

@@ -42,6 +42,7 @@ class Grant:
         snapshot: cut of the newest snapshot already started, which does not include this learner.
         protocol: the negotiated protocol version.
         shard_addresses: where the initial parameters go, if the synchronizer has shards.
+        max_parts: the most parts in which an island may send one range of them.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
     """
@@ -56,5 +57,6 @@ class Grant:
     snapshot: int = 0
     protocol: int = UNNEGOTIATED
     shard_addresses: tuple[str, ...] = ()
+    max_parts: int = 0
     accepts_warnings: bool = False
     origin: Origin = field(default_factory=Origin)

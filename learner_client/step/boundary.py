@@ -111,13 +111,13 @@ class Boundary:
         which resets the counters anyway.
         """
         core, bases, cut = self._exchange.core, self._exchange.bases, self._cut
-        versions, grant = core.versions, self._exchange.grant
+        versions, grant, is_divided = core.versions, self._exchange.grant, self._exchange.is_divided
         assert grant is not None, "joined"
         return SavedState(
             fingerprint=self._layout().fingerprint,
             local_step=core.local_step,
             counters=core.counters if cut is None else core.counters.without_acceptances(),
-            published={p: (versions[p], bases[p]) for p in versions},
+            published={p: (versions[p], None if is_divided else bases[p]) for p in versions},
             cut=cut,
             leases=self._saved_leases() if cut is not None else None,
             trace=self._exchange.trace.saved(),

@@ -80,6 +80,8 @@ class Admission:
         """
         link = self._link
         layout = link.exchange.layout
+        if self._saved is not None:  # An island saves its versions without the copies.
+            held = self._saved.versions | held
         response = await link.transport.join(self._request(held))
         grant = _read_grant(response)
         self._search.joined(response)
@@ -177,15 +179,15 @@ def begin_exchange(
         overlap=settings.overlap,
         local_step=0 if saved is None else saved.local_step,
         counters=None if saved is None else saved.counters,
-        versions=None if saved is None else {p: v for p, (v, _) in saved.published.items()},
+        versions=None if saved is None else saved.versions,
     )
-    bases = {} if saved is None else {p: copy for p, (_, copy) in saved.published.items()}
+    bases = {} if saved is None else {p: copy for p, (_, copy) in saved.copies.items()}
     exchange.begin(core, layout, bases)
 
 
 def _check_saved(saved: SavedState, layout: Layout) -> None:
-    sizes = {p: copy.numel() for p, (_, copy) in saved.published.items()}
     ours = {f.index: f.num_elements for f in layout.fragments}
+    sizes = {p: ours.get(p) if x is None else x.numel() for p, (_, x) in saved.published.items()}
     if saved.fingerprint != layout.fingerprint or sizes != ours:
         raise DilocoError(
             Reason.LAYOUT_MISMATCH,
@@ -217,6 +219,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         snapshot=response.clock.snapshot,
         protocol=protocol,
         shard_addresses=tuple(response.shard_addresses),
+        max_parts=response.max_parts,
         accepts_warnings=response.accepts_warnings,
         origin=_origin_from(response.origin),
     )

@@ -123,7 +123,13 @@ class Checkpointer:
             self._exchange.trace.borrowed(restored.lender, restored.saved.trace)
             restored.saved.published.clear()
         else:
-            self.saved = restored.saved
+            self.resume(restored.saved)
+
+    def resume(self, saved: SavedState) -> None:
+        """Sets `saved`. An island has no use for the published copies of a single process."""
+        self.saved = saved
+        if self._exchange.is_divided:
+            saved.drop_copies()
 
     # -- on the training thread ------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from learner_client.core.progress import ProgressMeter, Watchdog
 from learner_client.model.inner_state import InnerState
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.state_transfer import OutgoingState
+from learner_client.sync.state_transfer import DividedState, Outgoing, OutgoingState
 
 _LOG = logging.getLogger("learner_client")
 
@@ -76,6 +76,12 @@ class StateCopier:
     def can_give(self) -> bool:
         """Whether there is an inner state."""
         return self._inner_state is not None
+
+    def outgoing(self, copied: InnerCopy, donate: synchronizer_pb2.Donate) -> Outgoing:
+        """Returns the payload of a copy. Not for the event loop."""
+        if isinstance(self._inner_state, DividedState):
+            return self._inner_state.outgoing(copied.state, donate)
+        return OutgoingState(copied.state)
 
     def ask(self, known: tuple[int, ...]) -> CopyRequest:
         """Requests a copy once these versions are applied. It replaces any earlier request."""
@@ -177,10 +183,11 @@ class _Donation:
         self, link: LearnerLink, copier: StateCopier, donate: synchronizer_pb2.Donate, grant: Grant
     ) -> None:
         self._link = link
+        self._copier = copier
         self._donate = donate
         self._grant = grant
         self._request = copier.ask(tuple(donate.known_global_steps)) if copier.can_give else None
-        self._state: OutgoingState | None = None
+        self._state: Outgoing | None = None
         self._preparing = asyncio.get_running_loop().create_task(self._prepare())
         self.num_bytes = 0
 
@@ -214,13 +221,15 @@ class _Donation:
             return hello
         try:
             copied = await asyncio.wrap_future(self._request.copy)
-            state = await link.runtime.offload(lambda: OutgoingState(copied.state))
+            state = await link.runtime.offload(lambda: self._copier.outgoing(copied, self._donate))
             copied.state.clear()  # The request outlives the tensors that have been sent.
             hello.encoding.CopyFrom(await state.describe(link.runtime, self._request.meter))
         except Exception:
             _LOG.exception("%s: the inner state could not be copied", link.identity.learner_id)
             return hello
         self._state = state
+        if state.lanes is not None:
+            hello.lanes.CopyFrom(state.lanes)
         clock = link.clock()
         del clock.known_global_steps[:]
         clock.known_global_steps.extend(copied.applied)
@@ -239,11 +248,12 @@ class _Donation:
         yield synchronizer_pb2.RecoverRequest(hello=await self._preparing)
         if self._state is None:
             return
-        for data in self._state.take_chunks():
+        async for data in self._state.chunks(self._link.runtime):
             if crosses_half(self.num_bytes, len(data), self._state.num_bytes):
                 reach(FaultPoint.MID_RECOVERY)
             yield chunk_message(synchronizer_pb2.RecoverRequest, self.num_bytes, data)
             self.num_bytes += len(data)
+        self.num_bytes += self._state.lanes.data_bytes if self._state.lanes else 0
 
     async def _notices(
         self, request: CopyRequest

@@ -59,8 +59,7 @@ class InnerWork:
     def on_checkpoint(self, saved: SavedState, *, is_exact: bool, is_own: bool) -> None:
         """Decides whether to ask a peer although a checkpoint was restored. Precedes `begin`."""
         self.is_restored = is_exact or (is_own and self.mode == "checkpoint")
-        versions = {p: version for p, (version, _) in saved.published.items()}
-        self._fallback = Fallback(versions=versions, fresh_at=saved.fresh_at, is_own=is_own)
+        self._fallback = Fallback(versions=saved.versions, fresh_at=saved.fresh_at, is_own=is_own)
 
     def serve(self, core: LearnerCore) -> None:
         """Copies the state if a peer is waiting for it. Runs on the training thread."""

@@ -11,6 +11,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import Signals, StepReport
 from learner_client.model.parameters import Parameters, StagesAhead
 from learner_client.state.exchange import Exchange
+from learner_client.sync.carrier import Carrier, carrier_of
 from learner_client.sync.routes import Routes
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
@@ -45,6 +46,11 @@ class LearnerLink:
     transport: Transport
     routes: Routes
     runtime: Runtime
+
+    @property
+    def carrier(self) -> Carrier:
+        """Encodes and applies the fragments."""
+        return carrier_of(self.parameters)
 
     def stage(self, fragment: int, vector: torch.Tensor) -> None:
         """Lets the model prepare for an update before it is offered. Not for the event loop."""

@@ -8,15 +8,14 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.versions import Incarnation, Version, copy_digest
+from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import SavedState
 from learner_client.core.connection import Event
-from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import Parameters
-from learner_client.model.tensors import bytes_of
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange
+from learner_client.sync.carrier import carrier_of
 
 
 def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
@@ -62,7 +61,7 @@ class LocalRun:
         frozen: Sequence[FrozenTensor],
     ) -> None:
         self._exchange = exchange
-        self._parameters = parameters
+        self._carrier = carrier_of(parameters)
         self._settings = settings
         shared = [x.spec for x in frozen if x.spec and x.shared]
         fingerprint = "" if saved is None else saved.fingerprint
@@ -85,7 +84,7 @@ class LocalRun:
                 seed=False,
             )
         )
-        if saved is None:
+        if saved is None or not saved.copies:
             self.publish_all()
         exchange.is_caught_up = True
         exchange.all_held()
@@ -110,7 +109,6 @@ class LocalRun:
 
     def _publish(self, index: int, global_step: int) -> None:
         fragment = self._layout.fragments[index]
-        vector = host_vector(fragment.num_elements)
-        self._parameters.read_fragment(fragment, vector)
-        version = Version(self._term, global_step, copy_digest(bytes_of(vector)))
+        vector = self._carrier.read(fragment)
+        version = Version(self._term, global_step, self._carrier.digest(fragment, vector))
         self._exchange.offer(Update(fragment=index, version=version, vector=vector))

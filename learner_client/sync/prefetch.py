@@ -18,6 +18,11 @@ T = TypeVar("T")
 Responses = AsyncGenerator[pb.WatchResponse, None]
 
 
+def is_announcement(header: pb.UpdateHeader) -> bool:
+    """Whether no chunks follow a header, because the watcher fetches the update."""
+    return bool(header.shard_addresses or header.max_parts)
+
+
 class Prefetcher(Generic[T]):
     """Reads one watch stream a message ahead of its consumer.
 
@@ -55,7 +60,7 @@ class Prefetcher(Generic[T]):
         async with aclosing(responses):
             async for response in responses:
                 header = response.header
-                fragment = header.fragment if header.shard_addresses else None
+                fragment = header.fragment if is_announcement(header) else None
                 # A fetch names the version that is held, so that must not be about to change.
                 if fragment is not None and previous not in (None, fragment):
                     self._started[fragment] = asyncio.create_task(self._fetch(header))

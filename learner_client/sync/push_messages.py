@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -32,12 +32,23 @@ The synchronizer sees only whole chunks, and extends a push's deadline only afte
 
 
 class RangePayload(NamedTuple):
-    """The encoded range of a push, and the shard that it goes to."""
+    """An encoded range of a push, or a part of one.
+
+    Attributes:
+        shard: the shard that it goes to.
+        address: the shard's address; empty if the leader has no shards.
+        encoding: describes the payload.
+        payload: the bytes.
+        part: its index among the parts of the range; None for a whole range.
+        may_stripe: whether it may cross a long link on several connections.
+    """
 
     shard: int
     address: str
     encoding: types_pb2.Encoding
     payload: Payload
+    part: int | None = None
+    may_stripe: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +61,38 @@ class Ranges:
         return sum(len(x.payload) for x in self.parts)
 
 
-def ranges_at(fragment: Fragment, addresses: Sequence[str]) -> tuple[Range, ...]:
-    """Returns a fragment's ranges for the shards that a leader names. Raises MALFORMED."""
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The payload of a push that lies on the ranks of an island. Its length is in bytes.
+
+    Attributes:
+        ranges: the encoding of each shard's range; none without shards.
+        num_bytes: its size.
+        upload: sends all parts. It takes the `Routes`, the push's header and an `Upload`.
+    """
+
+    ranges: Sequence[types_pb2.Encoding]
+    num_bytes: int
+    upload: Callable[..., Coroutine[Any, Any, None]]
+
+    def __len__(self) -> int:
+        return self.num_bytes
+
+
+Body = Payload | Ranges | Parts
+"""What follows the header of a push, or travels beside it."""
+
+
+def count_shards(addresses: Sequence[str]) -> int:
+    """Returns the number of the shards that a leader names. Raises MALFORMED."""
     if len(addresses) > MAX_SHARDS:
         raise malformed(f"the leader names {len(addresses)} shards")
-    return cut_fragment(fragment.index, fragment.num_elements, len(addresses))
+    return len(addresses)
+
+
+def ranges_at(fragment: Fragment, addresses: Sequence[str]) -> tuple[Range, ...]:
+    """Returns a fragment's ranges for those shards, or one range without any. Raises MALFORMED."""
+    return cut_fragment(fragment.index, fragment.num_elements, count_shards(addresses) or 1)
 
 
 def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Term | None = None) -> Sum:
@@ -93,13 +131,20 @@ def encode_for(
         RangePayload(x.shard, addresses[x.shard], *encode_part(slice(x.start, x.stop)))
         for x in ranges_at(fragment, addresses)
     )
-    encoding = types_pb2.Encoding(
-        codec=parts[0].encoding.codec,
-        num_elements=fragment.num_elements,
-        payload_bytes=len(Ranges(parts)),
-        digest=payload_digest(b"".join(x.encoding.digest for x in parts)),
+    return combined([x.encoding for x in parts]), Ranges(parts)
+
+
+def combined(
+    encodings: Sequence[types_pb2.Encoding], *, has_parts: bool = False
+) -> types_pb2.Encoding:
+    """Describes consecutive payloads as one. With ``has_parts``, it lists them too."""
+    return types_pb2.Encoding(
+        codec=encodings[0].codec,
+        num_elements=sum(x.num_elements for x in encodings),
+        payload_bytes=sum(x.payload_bytes for x in encodings),
+        digest=payload_digest(b"".join(x.digest for x in encodings)),
+        parts=encodings if has_parts else (),
     )
-    return encoding, Ranges(parts)
 
 
 def push_header(

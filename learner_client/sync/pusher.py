@@ -9,26 +9,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import numpy as np
 import torch
 
-from decoupled_diloco import memory
-from decoupled_diloco.codecs import CHUNK_BYTES, Payload, agreed_chunk_bytes, codec_in_force
+from decoupled_diloco.codecs import CHUNK_BYTES, agreed_chunk_bytes, codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
-from decoupled_diloco.kernels import Floats, Term
-from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from decoupled_diloco.kernels import Floats
+from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
 from learner_client.model.captures import PushWork
-from learner_client.model.tensors import floats_of
 from learner_client.state.grants import Grant
+from learner_client.sync.carrier import Encoded, PushFormat
 from learner_client.sync.feedback import Feedback
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.push_messages import (
-    Ranges,
-    encode,
-    encode_for,
-    outer_gradient,
+    Body,
     push_header,
     seed_header,
 )
@@ -179,12 +174,14 @@ class Pusher:
         """
         link, layout = self._link, self._link.exchange.layout
         assert layout is not None, "joined"
-        encoding, payload = await link.runtime.offload(
-            lambda: encode_for(
-                grant.shard_addresses,
-                layout.fragments[fragment],
-                lambda part: encode(floats_of(vector)[part], "fp32", grant.protocol),
-            )
+        wanted = PushFormat(
+            codec="fp32",
+            protocol=grant.protocol,
+            shards=grant.shard_addresses,
+            max_parts=grant.max_parts,
+        )
+        encoding, payload, _ = await link.runtime.offload(
+            lambda: link.carrier.encode_seed(layout.fragments[fragment], vector, wanted)
         )
         header = seed_header(
             fragment,
@@ -288,32 +285,23 @@ class Pusher:
 
     def _encode(
         self, work: PushWork, grant: Grant, owed: Floats | None, shards: Sequence[str]
-    ) -> tuple[types_pb2.Encoding, Payload | Ranges, Floats | None]:
-        """Returns the encoding, the payload and, with error feedback, the residual."""
-        layout = self._link.exchange.layout
+    ) -> Encoded:
+        layout, pull, settings = self._link.exchange.layout, work.answer.pull, grant.settings
         assert layout is not None, "joined"
-        fragment = layout.fragments[work.answer.stamp.fragment]
-        base = self._link.parameters.local_view_of(fragment, work.base)
-        if work.capture.wait is not None:
-            work.capture.wait()
-        codec = codec_in_force(grant.settings.codec_up, work.answer.pull.codec)
-        lost = owed  # Writing over it saves a quarter of the encoding's time.
-        if lost is None and grant.settings.error_feedback:
-            lost = memory.empty(len(base), np.float32)
-        compress = not work.answer.pull.skips_zstd
-
-        def encode_part(part: slice) -> tuple[types_pb2.Encoding, Payload]:
-            own = None if owed is None else Term(owed[part], grant.settings.error_feedback_decay)
-            residual = None if lost is None else lost[part]
-            vector = outer_gradient(base[part], work.capture.vector[part], own)
-            return encode(vector, codec, grant.protocol, residual=residual, compress=compress)
-
-        return *encode_for(shards, fragment, encode_part), lost
+        wanted = PushFormat(
+            codec=codec_in_force(settings.codec_up, pull.codec),
+            protocol=grant.protocol,
+            shards=shards,
+            max_parts=pull.max_parts,
+            compress=not pull.skips_zstd,
+            feedback_decay=settings.error_feedback_decay if settings.error_feedback else None,
+        )
+        return self._link.carrier.encode_push(layout.fragments[pull.fragment], work, owed, wanted)
 
     async def deliver(
         self,
         header: synchronizer_pb2.PushHeader,
-        payload: Payload | Ranges,
+        payload: Body,
         upload: Upload | None = None,
     ) -> synchronizer_pb2.PushResponse:
         """Sends a push until it is answered, resuming from the bytes that the synchronizer has.

@@ -23,7 +23,7 @@ from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
 from learner_client.model.inner_state import DisposableState, InnerState, Repairable
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.state_transfer import IncomingState
+from learner_client.sync.state_transfer import DividedState, Incoming, IncomingState
 from learner_client.sync.watcher import Watcher
 
 _LOG = logging.getLogger("learner_client")
@@ -72,6 +72,7 @@ class Recoverer:
         self._held = asyncio.Event()
         self._is_over = False
         self._num_attempts = 0
+        self._offers_lanes = False
         self._writing: asyncio.Future[None] | None = None
 
     def may_train(self) -> bool:
@@ -129,7 +130,10 @@ class Recoverer:
                 failure.details = error.details
             else:
                 return None
-            if failure.reason in _NOT_RETRIED:
+            # A donor's lanes may fail where its own stream works, so that gets a turn too.
+            if failure.reason in _NOT_RETRIED and not (
+                self._offers_lanes and "donor" in failure.details
+            ):
                 break
             _LOG.info("%s: recovery failed: %s", self._link.identity.learner_id, failure)
         return failure
@@ -140,7 +144,7 @@ class Recoverer:
         Raises:
             DilocoError: the attempt failed, and nothing was restored.
         """
-        header, state = await self._receive(grant)
+        header, state, num_bytes = await self._receive(grant)
         await self._restore(state)
         self.has_recovered = True
         self._link.exchange.fresh_at = header.clock.fresh_at
@@ -149,7 +153,7 @@ class Recoverer:
             "%s: has the inner state of %s, %d bytes",
             self._link.identity.learner_id,
             header.donor_id,
-            header.encoding.payload_bytes,
+            num_bytes,
         )
 
     async def _write_published(self, before: asyncio.Future[None] | None) -> None:
@@ -199,8 +203,8 @@ class Recoverer:
 
     async def _receive(
         self, grant: Grant
-    ) -> tuple[synchronizer_pb2.RecoverHeader, DisposableState]:
-        """Returns the donor's header and its state, verified by digest.
+    ) -> tuple[synchronizer_pb2.RecoverHeader, DisposableState, int]:
+        """Returns the donor's header, its state, which is verified by digest, and the bytes.
 
         Raises:
             DilocoError: the transfer failed.
@@ -227,7 +231,7 @@ class Recoverer:
                 if kind == "header":
                     header = response.header
                     self._check_donor(header)
-                    incoming = IncomingState(header.encoding, inner_state_limit(layout))
+                    incoming = self._incoming(header, inner_state_limit(layout))
                     self._writing = asyncio.ensure_future(self._write_published(self._writing))
                 elif incoming is None:
                     raise malformed("inner state came without a header")
@@ -236,10 +240,15 @@ class Recoverer:
                     data = chunk.data  # every access copies
                     if crosses_half(chunk.offset_bytes, len(data), header.encoding.payload_bytes):
                         reach(FaultPoint.MID_RECOVERY)
-                    incoming.add(chunk.offset_bytes, data)
+                    await incoming.take(chunk.offset_bytes, data, link.runtime)
         if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
-        return header, incoming.finish()
+        return header, await link.runtime.offload(incoming.finish), incoming.num_bytes
+
+    def _incoming(self, header: synchronizer_pb2.RecoverHeader, max_bytes: int) -> Incoming:
+        if isinstance(self._inner_state, DividedState):
+            return self._inner_state.incoming(header, max_bytes)
+        return IncomingState(header.encoding, max_bytes)
 
     def _check_donor(self, header: synchronizer_pb2.RecoverHeader) -> None:
         """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
@@ -262,4 +271,7 @@ class Recoverer:
             clock=clock,
             accepts_waiting=True,
         )
+        if isinstance(self._inner_state, DividedState) and self._num_attempts == 1:
+            hello.max_lanes = self._inner_state.max_lanes
+        self._offers_lanes = hello.max_lanes > 0
         yield synchronizer_pb2.RecoverRequest(hello=hello)

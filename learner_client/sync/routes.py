@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final
 
-from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
 from decoupled_diloco.rpc.range_updates import RangeUpdate
@@ -21,7 +20,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import striped_watch
-from learner_client.sync.push_messages import RangePayload, Ranges, send
+from learner_client.sync.push_messages import Body, Parts, RangePayload, Ranges, send
 from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
 from learner_client.transport.tasks import cancel
@@ -88,14 +87,14 @@ class Routes:
     async def push(
         self,
         header: pb.PushHeader,
-        payload: Payload | Ranges,
+        payload: Body,
         offset: int,
         *,
         begins_small: bool = False,
         upload: Upload | None = None,
     ) -> pb.PushResponse:
-        """Like `send` to the leader. `Ranges` go to their shards, which track their own offsets."""
-        if not isinstance(payload, Ranges):
+        """Like `send` to the leader. Ranges and parts go beside it, with their own offsets."""
+        if not isinstance(payload, Ranges | Parts):
             return await send(
                 self._leader,
                 header,
@@ -112,6 +111,8 @@ class Routes:
             await self._pushing[key].wait()
         self._pushing[key] = asyncio.Event()
         try:
+            if isinstance(payload, Parts):
+                return await self._push_parts(header, payload, upload or Upload())
             return await self._push_ranges(header, payload, upload or Upload())
         finally:
             self._pushing.pop(key).set()
@@ -122,7 +123,7 @@ class Routes:
         whole = pb.PushHeader(ranges=[x.encoding for x in ranges.parts])
         whole.MergeFrom(header)
         uploads = zip(ranges.parts, upload.split(len(ranges.parts)), strict=True)
-        tasks = {x.address: asyncio.create_task(self._upload(header, x, own)) for x, own in uploads}
+        tasks = {x.address: asyncio.create_task(self.upload(header, x, own)) for x, own in uploads}
         try:
             response = await send(self._leader, whole, b"", 0)
             for address, task in tasks.items():
@@ -132,16 +133,39 @@ class Routes:
         finally:
             await cancel(*tasks.values())
 
+    async def _push_parts(
+        self, header: pb.PushHeader, parts: Parts, upload: Upload
+    ) -> pb.PushResponse:
+        whole = pb.PushHeader(ranges=parts.ranges)
+        whole.MergeFrom(header)
+        uploading = asyncio.create_task(parts.upload(self, header, upload))
+        try:
+            return await send(self._leader, whole, b"", 0)
+        finally:
+            await cancel(uploading)
+
+    async def upload(self, push: pb.PushHeader, part: RangePayload, upload: Upload) -> None:
+        """Sends a range or a part until it has arrived. Cancel it once the push is answered."""
+        upload.record_progress()
+        try:
+            await self._upload(push, part, upload)
+        except asyncio.CancelledError:
+            # An island's ranks do not learn why the leader has ended their push.
+            idle_s = asyncio.get_running_loop().time() - (upload.progressed_at or 0.0)
+            if part.part is not None and idle_s > PATIENCE_S:
+                self._doubt(part.address)
+            raise
+
     async def _upload(self, push: pb.PushHeader, part: RangePayload, upload: Upload) -> None:
-        """Sends a range until it has arrived. The leader's answer to the push ends the attempts."""
         header = pb.PushHeader(
-            kind=pb.PUSH_KIND_RANGE,
+            kind=pb.PUSH_KIND_RANGE if part.part is None else pb.PUSH_KIND_PART,
             learner_id=push.learner_id,
             incarnation=push.incarnation,
             global_step=push.global_step,
             fragment=push.fragment,
             encoding=part.encoding,
             shard=part.shard,
+            part=part.part or 0,
         )
         offset, num_failed_relays, direct = 0, 0, await self._reach(part.address)
         while True:
@@ -152,7 +176,7 @@ class Routes:
                     header,
                     part.payload,
                     offset,
-                    may_stripe=direct is not None,
+                    may_stripe=part.may_stripe and (direct is not None or not part.address),
                     upload=upload,
                 )
             except DilocoError as error:
@@ -162,7 +186,7 @@ class Routes:
                     continue
                 num_failed_relays += 1
                 # The first failure may be the loss of the leader, which ends the whole push.
-                if num_failed_relays == 2:
+                if num_failed_relays == 2 and part.address:
                     self._warn_undelivered(header, error)
             else:
                 if response.outcome != pb.PUSH_OUTCOME_RESUME:
@@ -194,14 +218,29 @@ class Routes:
                 if response.HasField("header"):
                     fragment = response.header.fragment
                 elif response.HasField("chunk"):
-                    self.num_chunks += 1
-                    self._arrivals.reach(fragment, response.chunk.offset_bytes)
+                    self.record_chunk(fragment, response.chunk.offset_bytes)
                 yield response
 
+    def record_chunk(self, transfer: Hashable, num_bytes: int) -> None:
+        """Records that an update has arrived up to a byte."""
+        self.num_chunks += 1
+        self._arrivals.reach(transfer, num_bytes)
+
     async def fetch(
-        self, addresses: Sequence[str], requests: Sequence[tuple[Range, pb.WatchRequest]]
+        self,
+        header: pb.UpdateHeader,
+        request: pb.WatchRequest,
+        parts: Sequence[Range],
+        *,
+        may_stripe: bool = True,
     ) -> list[RangeUpdate] | None:
-        """Fetches the ranges of an update in parallel, and waits for a shard that is down.
+        """Fetches ranges or parts of an update in parallel, and waits for a shard that is down.
+
+        Args:
+            header: the update's announcement.
+            request: a `range_request` for the update. Its shard and its elements are replaced.
+            parts: the elements to fetch. They are whole ranges, unless the header allows parts.
+            may_stripe: whether a part may cross a long link on several connections.
 
         Returns:
             The ranges, or None if a shard has a later version, which the leader will announce.
@@ -209,7 +248,17 @@ class Routes:
         Raises:
             DilocoError: an error that waiting does not cure.
         """
-        tasks = [asyncio.create_task(self._fetch(addresses[x.shard], x, y)) for x, y in requests]
+        tasks = []
+        for part in parts:
+            own = pb.WatchRequest()
+            own.CopyFrom(request)
+            own.range.shard = part.shard
+            if header.max_parts:
+                own.range.start, own.range.stop = part.start, part.stop
+            address = header.shard_addresses[part.shard] if header.shard_addresses else ""
+            tasks.append(
+                asyncio.create_task(self._fetch(address, part, own, may_stripe=may_stripe))
+            )
         try:
             return await asyncio.gather(*tasks)
         except DilocoError as error:
@@ -219,11 +268,18 @@ class Routes:
         finally:
             await cancel(*tasks)
 
-    async def _fetch(self, address: str, part: Range, request: pb.WatchRequest) -> RangeUpdate:
+    async def _fetch(
+        self, address: str, part: Range, request: pb.WatchRequest, *, may_stripe: bool
+    ) -> RangeUpdate:
+        def watch(calls: Transport, *, is_direct: bool) -> AsyncGenerator[pb.WatchResponse, None]:
+            if may_stripe and is_direct:
+                return striped_watch.watch(calls, request, 4 * part.num_elements)
+            return calls.watch(request)
+
         while True:
             if (direct := await self._reach(address)) is not None:
                 try:
-                    stream = striped_watch.watch(direct, request, 4 * part.num_elements)
+                    stream = watch(direct, is_direct=True)
                     return await self._receive(stream, part, request, PATIENCE_S)
                 except DilocoError as error:
                     if error.reason is Reason.STALE_BASE:
@@ -232,7 +288,8 @@ class Routes:
                         continue  # The extra connections now rest, and the main one still works.
                     self._doubt(address)
             try:
-                return await self._receive(self._leader.watch(request), part, request, None)
+                stream = watch(self._leader, is_direct=not address)
+                return await self._receive(stream, part, request, None)
             except DilocoError as error:
                 if error.reason not in _PASSING:
                     raise
@@ -253,8 +310,7 @@ class Routes:
             ):
                 async for response in responses:
                     update.take(response)
-                    self.num_chunks += 1
-                    self._arrivals.reach((request.range.fragment, part.shard), update.num_bytes)
+                    self.record_chunk((request.range.fragment, part.shard), update.num_bytes)
                     if patience_s is not None:
                         limit.reschedule(loop.time() + CHUNK_PATIENCE_S)
         except TimeoutError:
@@ -264,13 +320,27 @@ class Routes:
 
     # -- reaching a shard -------------------------------------------------------------------------
 
-    async def _reach(self, address: str) -> Transport | None:
+    async def transport_to(self, address: str) -> Transport:
+        """Returns a shard's own transport, or the leader's for an empty address.
+
+        Raises:
+            DilocoError: ``UNAVAILABLE`` if the shard does not respond.
+        """
+        if address and (direct := await self._reach(address, PATIENCE_S)) is not None:
+            return direct
+        if address:
+            raise DilocoError(Reason.UNAVAILABLE, f"the shard at {address!r} is unreachable")
+        return self._leader
+
+    async def _reach(self, address: str, wait_s: float = _FIRST_CONTACT_S) -> Transport | None:
         """Returns a shard's transport only if it is known to respond, so no round is delayed."""
+        if not address:
+            return None
         route = self._routes[address] = self._routes.pop(address, _Route())  # newest last
         if route.calls is None:
             self._doubt(address)
         if route.probe is not None and not route.was_missed:
-            await asyncio.wait([route.probe], timeout=_FIRST_CONTACT_S)
+            await asyncio.wait([route.probe], timeout=wait_s)
         return route.calls if route.probe is None else None
 
     def _doubt(self, address: str) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections import deque
-from collections.abc import Iterator, Mapping
-from typing import Final
+from collections.abc import AsyncIterator, Iterator, Mapping
+from typing import Final, Protocol, runtime_checkable
 
 import torch
 import xxhash
@@ -13,6 +14,7 @@ import xxhash
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.model import safetensors_io
@@ -20,6 +22,60 @@ from learner_client.model.inner_state import DisposableState, not_safetensors
 from learner_client.transport.runtime import Runtime
 
 _HASHED_AT_ONCE_BYTES: Final = 32 << 20
+_TAKEN_AT_ONCE: Final = 4
+
+
+class Outgoing(Protocol):
+    """The payload of one donation.
+
+    Attributes:
+        num_bytes: its size.
+        lanes: describes the data that travels beside it, if any does.
+    """
+
+    @property
+    def num_bytes(self) -> int: ...  # noqa: D102
+
+    @property
+    def lanes(self) -> pb.Lanes | None: ...  # noqa: D102
+
+    async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
+        """Returns its size and digest."""
+
+    def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
+        """Yields it once, in chunks of at most ``CHUNK_BYTES``."""
+
+    def discard(self) -> None:
+        """Releases what has not been sent."""
+
+
+class Incoming(Protocol):
+    """Receives the payload of one donation."""
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the state."""
+
+    async def take(self, offset: int, data: bytes, runtime: Runtime, /) -> None:
+        """Takes the next chunk. Raises DilocoError."""
+
+    def finish(self) -> DisposableState:
+        """Returns the state if it is complete and intact. It may block. Raises DilocoError."""
+
+
+@runtime_checkable
+class DividedState(Protocol):
+    """Optional methods of an ``InnerState`` whose tensors only stand for an island's shards."""
+
+    @property
+    def max_lanes(self) -> int:
+        """The ranks that can receive a peer's state themselves; 0 if only this process can."""
+
+    def outgoing(self, state: Mapping[str, torch.Tensor], donate: pb.Donate) -> Outgoing:
+        """Returns the payload of a captured state."""
+
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
+        """Returns the receiver for a donor's header. Raises as `IncomingState`."""
 
 
 class OutgoingState:
@@ -32,13 +88,15 @@ class OutgoingState:
         num_bytes: size of the payload.
     """
 
+    lanes = None
+
     def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
         self._views = deque(safetensors_io.iter_slices(state, {}, CHUNK_BYTES))
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter) -> types_pb2.Encoding:
         """Returns the payload's size and SHA-256, which recipients of every version can check."""
-        digest, views = hashlib.sha256(), iter(list(self._views))
+        digest, views = hashlib.sha256(), self.slices()
 
         def hash_some() -> bool:
             num_bytes = 0
@@ -54,18 +112,30 @@ class OutgoingState:
             codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes, digest=digest.digest()
         )
 
+    def slices(self) -> Iterator[memoryview]:
+        """Yields the payload without releasing it. It may block."""
+        return iter(list(self._views))
+
+    async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
+        """See `Outgoing`."""
+        chunks = self.take_chunks()
+        while some := await runtime.offload(lambda: list(itertools.islice(chunks, _TAKEN_AT_ONCE))):
+            for chunk in some:
+                yield chunk
+
     def take_chunks(self) -> Iterator[bytes]:
-        """Yields the payload once, in chunks of at most ``CHUNK_BYTES``."""
-        while self._views:
+        """Yields the payload once, in chunks of at most ``CHUNK_BYTES``. It may block."""
+        views = self._views
+        while views:
             taken, room = [], CHUNK_BYTES
-            while self._views and len(self._views[0]) <= room:
-                taken.append(self._views.popleft())
+            while views and len(views[0]) <= room:
+                taken.append(views.popleft())
                 room -= len(taken[-1])
             yield b"".join(taken)
 
     def discard(self) -> None:
         """Releases what has not been sent."""
-        self._views.clear()
+        self._views = deque()  # Another thread may still be taking from the old one.
 
 
 class IncomingState:
@@ -74,27 +144,39 @@ class IncomingState:
     Args:
         encoding: what the donor's header claims.
         max_bytes: the largest payload that is accepted.
+        allocate: provides other memory for the tensors; see ``safetensors_io.Reader``.
 
     Raises:
         DilocoError: ``CODEC_MISMATCH`` or ``OVERSIZED``.
     """
 
-    def __init__(self, encoding: types_pb2.Encoding, max_bytes: int) -> None:
+    def __init__(
+        self,
+        encoding: types_pb2.Encoding,
+        max_bytes: int,
+        allocate: safetensors_io.Allocate | None = None,
+    ) -> None:
         if encoding.codec != INNER_STATE_CODEC:
             raise DilocoError(
                 Reason.CODEC_MISMATCH,
                 f"inner state is encoded as {encoding.codec[:40]!r}, not {INNER_STATE_CODEC}",
             )
         if encoding.payload_bytes > max_bytes:
-            raise DilocoError(
-                Reason.OVERSIZED,
-                f"{encoding.payload_bytes} bytes of inner state, at most {max_bytes}",
-            )
+            raise oversized(encoding.payload_bytes, max_bytes)
         self._expected_bytes, self._digest = encoding.payload_bytes, encoding.digest
         xxh3 = xxhash.xxh3_128()
         self._hash = xxh3 if len(self._digest) == xxh3.digest_size else hashlib.sha256()
-        self._reader = safetensors_io.Reader(encoding.payload_bytes)
+        self._reader = safetensors_io.Reader(encoding.payload_bytes, allocate)
         self._num_bytes = 0
+
+    @property
+    def num_bytes(self) -> int:
+        """See `Incoming`."""
+        return self._expected_bytes
+
+    async def take(self, offset: int, data: bytes, runtime: Runtime) -> None:
+        """Runs `add` off the event loop."""
+        await runtime.offload(lambda: self.add(offset, data))
 
     def add(self, offset: int, data: bytes) -> None:
         """Takes the next chunk.
@@ -116,6 +198,8 @@ class IncomingState:
         self._num_bytes += len(data)
         try:
             self._reader.feed(data)
+        except DilocoError:  # An island's refusal is a ValueError too.
+            raise
         except ValueError as error:
             raise not_safetensors(self._expected_bytes, error) from None
 
@@ -136,5 +220,12 @@ class IncomingState:
             )
         try:
             return DisposableState(self._reader.finish())
+        except DilocoError:  # An island's refusal is a ValueError too.
+            raise
         except ValueError as error:
             raise not_safetensors(self._expected_bytes, error) from None
+
+
+def oversized(num_bytes: int, max_bytes: int) -> DilocoError:
+    """Returns the error for a state that is larger than the model can have."""
+    return DilocoError(Reason.OVERSIZED, f"{num_bytes} bytes of inner state, at most {max_bytes}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -17,7 +17,7 @@ from decoupled_diloco import memory
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES, Stager, get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
-from decoupled_diloco.kernels import Sum, bytes_of
+from decoupled_diloco.kernels import Coded, Floats, Sum, bytes_of
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.wire import version_from
@@ -30,6 +30,15 @@ LOSSLESS: Final = ("fp32", "fp32+zstd")
 
 FRAGMENT_BROKEN: Final = frozenset({Reason.DIGEST_MISMATCH, Reason.BASE_MISMATCH})
 """Errors after which the held fragment is unusable and must be fetched whole."""
+
+
+class RangeChange(NamedTuple):
+    """The new values of a fragment's elements from ``start`` to ``stop``, or the deltas to add."""
+
+    start: int
+    stop: int
+    is_full: bool
+    vectors: Sequence[Coded]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +60,23 @@ class StagedUpdate:
     codec: str
     num_elements: int
     payload: memoryview
+
+    def change(self, held: tuple[Version, torch.Tensor] | None) -> RangeChange:
+        """Decodes it for the published copy that is held now.
+
+        Raises:
+            DilocoError: ``BASE_MISMATCH`` if a delta's base is not that, or a decoding error.
+        """
+        vector = get_codec(self.codec).view(self.payload, self.num_elements)
+        if self.base is not None and (held is None or held[0].digest != self.base.digest):
+            here = "nothing" if held is None else str(held[0])
+            raise DilocoError(
+                Reason.BASE_MISMATCH,
+                f"an update of fragment {self.fragment} builds on version {self.base}, but "
+                f"{here} is held; requesting the whole fragment",
+                fragment=self.fragment,
+            )
+        return RangeChange(0, self.num_elements, self.base is None, [vector])
 
 
 class UpdateStager:
@@ -138,23 +164,11 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
         DilocoError: ``BASE_MISMATCH`` if a delta's base is not the held version,
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
-    delta = get_codec(update.codec).view(update.payload, update.num_elements)
-    if update.base is None:
-        result = Sum(delta)
-    else:
-        if held is None or held[0].digest != update.base.digest:
-            here = "nothing" if held is None else str(held[0])
-            raise DilocoError(
-                Reason.BASE_MISMATCH,
-                f"an update of fragment {update.fragment} builds on version {update.base}, but "
-                f"{here} is held; requesting the whole fragment",
-                fragment=update.fragment,
-            )
-        result = Sum(floats_of(held[1]), delta)
-    vector, digest = result.dense_with_digest()
-    if (kind := DigestKind.of(update.result.digest)) is not DigestKind.XXH3:
-        digest = copy_digest(bytes_of(vector), kind)
-    _check_digest(update.fragment, digest, update.result)
+    vector, slabs = apply_changes([update.change(held)], None if held is None else held[1])
+    kind = DigestKind.of(update.result.digest)
+    is_xxh3 = kind is DigestKind.XXH3
+    digest = digest_of_slabs([slabs]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
+    check_digest(update.fragment, digest, update.result)
     return torch.from_numpy(vector)
 
 
@@ -162,23 +176,42 @@ def apply_ranges(
     fragment: int, result: Version, ranges: Sequence[RangeUpdate], held: torch.Tensor | None
 ) -> torch.Tensor:
     """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
-    vector, slabs = memory.empty(ranges[-1].part.stop, np.float32), []
-    for update in ranges:
-        part, terms = slice(update.part.start, update.part.stop), update.vectors()
-        if update.is_full:
+    vector, slabs = apply_changes([change_of(x) for x in ranges], held)
+    check_digest(fragment, digest_of_slabs([slabs]), result)
+    return torch.from_numpy(vector)
+
+
+def change_of(update: RangeUpdate) -> RangeChange:
+    """Verifies and decodes a range that was fetched. Raises DilocoError."""
+    return RangeChange(update.part.start, update.part.stop, update.is_full, update.vectors())
+
+
+def apply_changes(
+    changes: Sequence[RangeChange], held: torch.Tensor | None
+) -> tuple[Floats, bytes]:
+    """Returns the new values of consecutive ranges, and the digests of their slabs.
+
+    ``held`` has the values of the same elements now, fp32 on the CPU. It is never modified.
+
+    Raises:
+        DilocoError: ``MALFORMED`` for a delta without ``held``.
+    """
+    at, end = (changes[0].start, changes[-1].stop) if changes else (0, 0)
+    vector, slabs = memory.empty(end - at, np.float32), []
+    for start, stop, is_full, terms in changes:
+        part = slice(start - at, stop - at)
+        if is_full:
             total = Sum(*terms)
         elif held is not None:
             total = Sum(floats_of(held)[part], *terms)
         else:
-            raise DilocoError(
-                Reason.MALFORMED, f"a delta of fragment {fragment} came without a base"
-            )
+            raise DilocoError(Reason.MALFORMED, "a delta came without a base")
         slabs.append(total.write_to(vector[part]))
-    _check_digest(fragment, digest_of_slabs(slabs), result)
-    return torch.from_numpy(vector)
+    return vector, b"".join(slabs)
 
 
-def _check_digest(fragment: int, digest: bytes, result: Version) -> None:
+def check_digest(fragment: int, digest: bytes, result: Version) -> None:
+    """Raises ``DIGEST_MISMATCH`` unless an update has led to the announced result."""
     if digest != result.digest:
         raise DilocoError(
             Reason.DIGEST_MISMATCH,

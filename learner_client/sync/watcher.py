@@ -13,16 +13,16 @@ import torch
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
+from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant, Update
+from learner_client.sync.carrier import Fetched
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.prefetch import Prefetcher
-from learner_client.sync.push_messages import ranges_at
-from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager, apply_ranges, apply_update
+from learner_client.sync.prefetch import Prefetcher, is_announcement
+from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager
 
 _LOG = logging.getLogger("learner_client")
 
@@ -118,6 +118,7 @@ class Watcher:
             checks_xxh3=True,
             max_chunk_bytes=MAX_CHUNK_BYTES,
             wants_one_caught_up=True,
+            fetches_parts=link.carrier.fetches_parts,
             clock=link.clock(),
         )
         self._report_missing(layout.num_fragments)
@@ -125,7 +126,7 @@ class Watcher:
         is_caught_up = False
         fetches = Prefetcher(partial(self._fetch_ranges, request, layout))
         stream = link.routes.watch(request, stager.largest_bytes)
-        if grant.shard_addresses:
+        if grant.shard_addresses or (link.carrier.fetches_parts and grant.max_parts):
             stream = fetches.read_ahead(stream)
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
@@ -135,14 +136,14 @@ class Watcher:
                     # Read the clock first, because it may be the marker of a cut before this
                     # update.
                     link.exchange.snapshots.observe(response.header.clock)
-                    if not response.header.shard_addresses:
+                    if not is_announcement(response.header):
                         stager.header(response.header)
                     elif await self._take_ranges(response.header, fetches):
                         skipped.discard(response.header.fragment)
                     else:
                         skipped.add(response.header.fragment)
                 elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
-                    apply = partial(apply_update, staged, self._held.get(staged.fragment))
+                    apply = partial(link.carrier.apply, staged, self._held.get(staged.fragment))
                     await self._take(staged.fragment, staged.result, len(staged.payload), apply)
                     del apply  # it holds the replaced copy of the fragment
                 elif kind == "caught_up":
@@ -156,30 +157,27 @@ class Watcher:
 
     async def _fetch_ranges(
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
-    ) -> list[RangeUpdate] | None:
-        """Fetches an update from the shards. Returns None if they already have a later one."""
+    ) -> Fetched | None:
+        """Fetches an announced update. Returns None if there is already a later one."""
         fragment, result = header.fragment, version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
         held, _ = self._held.get(fragment, (None, None))
-        requests = [
-            (part, range_request(watch.watcher_id, fragment, part, held, result))
-            for part in ranges_at(layout.fragments[fragment], header.shard_addresses)
-        ]
-        for _, request in requests:
-            request.incarnation.CopyFrom(watch.incarnation)
-            request.max_chunk_bytes = header.chunk_bytes
-        return await self._link.routes.fetch(header.shard_addresses, requests)
+        request = range_request(watch.watcher_id, fragment, 0, held, result)
+        request.incarnation.CopyFrom(watch.incarnation)
+        request.max_chunk_bytes = header.chunk_bytes
+        link = self._link
+        return await link.carrier.fetch(link.routes, layout.fragments[fragment], header, request)
 
     async def _take_ranges(
-        self, header: pb.UpdateHeader, fetches: Prefetcher[list[RangeUpdate] | None]
+        self, header: pb.UpdateHeader, fetches: Prefetcher[Fetched | None]
     ) -> bool:
-        """Applies an update from the shards. Returns False if they already have a later one."""
-        if (ranges := await fetches.result(header)) is None:
+        """Applies an announced update. Returns False if there is already a later one."""
+        if (fetched := await fetches.result(header)) is None:
             return False
         fragment, result = header.fragment, version_from(header.result)
-        apply = partial(apply_ranges, fragment, result, ranges, self.vector(fragment))
-        await self._take(fragment, result, sum(x.num_bytes for x in ranges), apply)
+        apply = partial(fetched.apply, result, self.vector(fragment))
+        await self._take(fragment, result, fetched.num_bytes, apply)
         return True
 
     async def _take(

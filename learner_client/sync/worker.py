@@ -25,12 +25,12 @@ from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
-from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.carrier import caller_of
 from learner_client.sync.checkpointer import Checkpointer
 from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.lease_client import Leaser
@@ -225,7 +225,7 @@ class Worker:
         fenced it. If the leader has changed, it switches to the new one first.
         """
         saved = self._checkpointer.saved
-        watcher = Watcher(link, {} if saved is None else saved.published)
+        watcher = Watcher(link, {} if saved is None else saved.copies)
         pusher = Pusher(link, self._fail_session, self._notify)
         search, admission = self._search, Admission(link, self._search, saved)
         search.relay = admission.relay
@@ -255,6 +255,7 @@ class Worker:
         finally:
             await self._inner.aclose()
             await pusher.aclose()
+            await link.carrier.aclose()
 
     async def _session(
         self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher, leaser: Leaser
@@ -262,9 +263,11 @@ class Worker:
         """Runs one connection, from a successful join until it is lost."""
         self._notices.clear()
         pusher.keep_only(grant)
+        caller = caller_of(self._identity.learner_id, grant)
+        await link.carrier.connect(link.routes, self._search.transport.address, caller)
         if grant.seed and self._seeded != grant.incarnation:
             await self._buffers.seed(link)
-            await self._seed(grant, watcher, pusher)
+            await self._seed(link, grant, watcher, pusher)
             self._seeded = grant.incarnation
         self._session_failure = asyncio.get_running_loop().create_future()
         streams = (
@@ -300,7 +303,9 @@ class Worker:
             if self._exchange.connection.state is not State.FINISHED:
                 raise
 
-    async def _seed(self, grant: Grant, watcher: Watcher, pusher: Pusher) -> None:
+    async def _seed(
+        self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher
+    ) -> None:
         layout = self._exchange.layout
         assert layout is not None, "joined"
         for fragment in layout.fragments:
@@ -309,8 +314,7 @@ class Worker:
             if vector is None:
                 vector = self._exchange.bases.get(fragment.index)
             if vector is None:
-                vector = host_vector(fragment.num_elements)
-                self._parameters.read_fragment(fragment, vector)
+                vector = link.carrier.read(fragment)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
             self._exchange.join_progress.reach("seed", fragment.index)
@@ -384,6 +388,7 @@ class Worker:
             fragment=message.fragment,
             codec=message.codec,
             skips_zstd=message.skips_zstd,
+            max_parts=message.max_parts,
         )
         shards, after_s = tuple(message.shard_addresses), message.report_preparing_after_seconds
         reason = pusher.on_pull(pull, grant, shards, after_s, message.chunk_bytes)

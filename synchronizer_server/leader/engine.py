@@ -37,6 +37,7 @@ from synchronizer_server.leader.sharded_fragments import ShardedFragments
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.convert import OUTCOMES
+from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
 from synchronizer_server.rpc.stripes import (
     StripedPushes,
@@ -70,6 +71,7 @@ class Engine:
         self.outflow = Outflow()
         self.striped_pushes = StripedPushes()
         self.striped_watches = StripedWatches()
+        self.lanes = Lanes(self.limits)
         self.roll_backs = RollBacks()
         self.totals = Totals()
         self.timings = Timings(Baseline.of(deps.core.state))

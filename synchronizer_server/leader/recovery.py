@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -60,7 +60,9 @@ class Relay:
 
     Attributes:
         donation: the most recently asked donor.
-        num_bytes: bytes of inner state received from that donor.
+        num_bytes: bytes of inner state received from that donor, including those in its lanes.
+        max_lanes: the most lanes that a donor may use.
+        shard_addresses: the shards that those pass through.
         is_whole: whether the donor has sent everything.
         error: why the recovery failed; set by the core.
     """
@@ -69,7 +71,8 @@ class Relay:
         self.recovery_id = recovery_id
         self.learner_id = learner_id
         self.donation: Donation | None = None
-        self.num_bytes = 0
+        self.num_bytes = self.max_lanes = 0
+        self.shard_addresses: Sequence[str] = ()
         self._waiting: deque[pb.RecoverResponse] = deque()
         self.is_whole = False
         self.error: DilocoError | None = None
@@ -127,7 +130,7 @@ class Relay:
         if donation.over.done():
             raise donation.over.result()
         self._waiting.append(message)
-        self.num_bytes += len(message.chunk.data)
+        self.num_bytes += len(message.chunk.data) + message.header.lanes.data_bytes
         self._news.set()
 
     def mark_whole(self) -> None:
@@ -236,6 +239,8 @@ class RecoveryRelay:
             recovery_id=effect.recovery_id,
             known_global_steps=effect.known_global_steps,
             accepts_pending=True,
+            max_lanes=relay.max_lanes,
+            shard_addresses=relay.shard_addresses,
         )
         self._send_to(effect.learner_id, effect.incarnation, pb.ReportResponse(donate=donate))
 

@@ -29,6 +29,9 @@ async def serve_recipient(
         raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
     known = _known(engine, hello)
     relay = engine.relays.open(hello.learner_id, engine.core.state.term)
+    if hello.max_lanes:
+        relay.shard_addresses = shards = engine.fragments.addresses
+        relay.max_lanes = min(hello.max_lanes, engine.fragments.max_parts * max(len(shards), 1))
     outcome: DilocoError | None = DilocoError(Reason.LEARNER_GONE, "its stream broke")
     try:
         engine.handle(
@@ -120,6 +123,11 @@ async def _relay(
     header = pb.RecoverHeader(
         donor_id=donation.learner_id, clock=hello.clock, encoding=hello.encoding
     )
+    if hello.HasField("lanes"):
+        if not 0 < hello.lanes.count <= relay.max_lanes:
+            raise malformed(f"{hello.lanes.count} lanes, but {relay.max_lanes} were offered")
+        header.lanes.CopyFrom(hello.lanes)
+        header.lanes.shard_addresses[:] = relay.shard_addresses
     await _offer(engine, relay, donation, pb.RecoverResponse(header=header))
     expected, num_bytes = hello.encoding.payload_bytes, 0
     while num_bytes < expected:

@@ -84,7 +84,7 @@ async def _gather(
     plain = memory.empty(codec.format.num_bytes(size), np.uint8).data
     whole = Coded.of(codec.format, size, plain)
     for part in group.ranges(update.fragment):
-        request = range_request("leader", update.fragment, part, update.base, update.result)
+        request = range_request("leader", update.fragment, part.shard, update.base, update.result)
         received = RangeUpdate(part)
         async with aclosing(relay_fetch(group.links[part.shard], request)) as stream:
             async for response in stream:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 
 from decoupled_diloco.rpc.wire import (
     incarnation_from,
@@ -32,6 +33,12 @@ async def recover(
     require_current(engine, hello.learner_id, incarnation_from(hello.incarnation))
     if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:
         raise malformed(f"too many fragment versions: {len(hello.clock.known_global_steps)}")
+    if hello.HasField("window"):
+        window = engine.lanes.serve(hello, requests, engine.deps.settings.push_timeout_s)
+        async with aclosing(window) as messages:
+            async for message in messages:
+                yield message
+        return
     if hello.donor:
         if engine.deps.tape is not None:
             incarnation = incarnation_from(hello.incarnation)

@@ -17,6 +17,7 @@ from synchronizer_server.fragments.fetches import messages_of
 from synchronizer_server.fragments.staging import most_pushes, read_header, stream_kind
 from synchronizer_server.rpc.answers import Context, answer, answers, refuse
 from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.rpc.stripes import StripedWatches, WatchStripes
@@ -86,12 +87,12 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
 
 
 class RangeService(rpc.SynchronizerServiceServicer):
-    """Serves the ranges of pushes and updates. Every other call belongs to the leader."""
+    """Serves ranges and the lanes of recoveries. Every other call belongs to the leader."""
 
     def __init__(self, shard: Shard, refusals: Refusals) -> None:
         self._shard, self._limits = shard, StreamLimits(refusals)
         self._limits.num_learners = self._num_learners
-        self._fetches = StripedWatches()
+        self._fetches, self._lanes = StripedWatches(), Lanes(self._limits)
 
     async def Push(
         self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
@@ -105,6 +106,27 @@ class RangeService(rpc.SynchronizerServiceServicer):
         """Sends the range of an update."""
         async for message in answers(context, self._fetch(request)):
             yield message
+
+    async def Recover(
+        self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
+    ) -> AsyncIterator[pb.RecoverResponse]:
+        """Passes on a window of inner state."""
+        async for message in answers(context, self._window(request_iterator)):
+            yield message
+
+    async def _window(
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+        first = await self._limits.first("recover", requests)
+        if first is None or not first.hello.HasField("window"):
+            raise _not_leading()
+        check_id(first.hello.learner_id, "learner_id")
+        if self._shard.session is None or (rounds := self._shard.session.rounds) is None:
+            raise _not_connected()
+        window = self._lanes.serve(first.hello, requests, rounds.settings.push_timeout_s)
+        async with aclosing(window) as messages:
+            async for message in messages:
+                yield message
 
     def _num_learners(self) -> int:
         session = self._shard.session
@@ -162,7 +184,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
         yield await self._elsewhere(request_iterator, context)
 
     Join = LeaseData = Leave = _elsewhere
-    Report = Recover = _stream_elsewhere
+    Report = _stream_elsewhere
     # Only the name of the first argument differs, and gRPC passes it by position.
     OfferBuffers = _elsewhere  # type: ignore[assignment]
     FetchBuffers = _stream_elsewhere  # type: ignore[assignment]

@@ -17,11 +17,11 @@ _MAX_DELTAS: Final = 64
 
 
 def range_request(
-    watcher_id: str, fragment: int, part: Range, held: Version | None, result: Version
+    watcher_id: str, fragment: int, shard: int, held: Version | None, result: Version
 ) -> pb.WatchRequest:
     """Returns the request for what brings a range from ``held`` to ``result``."""
     wanted = pb.RangeRequest(
-        shard=part.shard,
+        shard=shard,
         fragment=fragment,
         held=None if held is None else version_to(held),
         result=version_to(result),

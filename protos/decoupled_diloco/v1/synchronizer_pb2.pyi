@@ -1028,15 +1028,23 @@ class Donate(_message.Message):
     RECOVERY_ID_FIELD_NUMBER: _builtins.int
     KNOWN_GLOBAL_STEPS_FIELD_NUMBER: _builtins.int
     ACCEPTS_PENDING_FIELD_NUMBER: _builtins.int
+    MAX_LANES_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     recovery_id: _builtins.str
     """Names the recovery; the donor's Recover stream repeats it."""
     accepts_pending: _builtins.bool
     """True if the donor may open its stream with a pending hello, before it has a copy."""
+    max_lanes: _builtins.int
+    """The most Lanes that the recovering learner and the synchronizer take; 0 for none."""
     @_builtins.property
     def known_global_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Global steps, by fragment, that the donor must have applied before it copies its state. The
         recovering learner receives later updates itself.
         """
+
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With max_lanes: host:port of each shard, if the synchronizer has several."""
 
     def __init__(
         self,
@@ -1044,10 +1052,12 @@ class Donate(_message.Message):
         recovery_id: _builtins.str = ...,
         known_global_steps: _abc.Iterable[_builtins.int] | None = ...,
         accepts_pending: _builtins.bool = ...,
+        max_lanes: _builtins.int = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_pending", b"accepts_pending", "known_global_steps", b"known_global_steps", "recovery_id", b"recovery_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_pending", b"accepts_pending", "known_global_steps", b"known_global_steps", "max_lanes", b"max_lanes", "recovery_id", b"recovery_id", "shard_addresses", b"shard_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1778,6 +1788,9 @@ class RecoverHello(_message.Message):
     TRACE_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
     ACCEPTS_WAITING_FIELD_NUMBER: _builtins.int
+    MAX_LANES_FIELD_NUMBER: _builtins.int
+    LANES_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     donor: _builtins.bool
@@ -1788,6 +1801,8 @@ class RecoverHello(_message.Message):
     """From a donor that has no copy yet. A second hello describes the copy, or declines."""
     accepts_waiting: _builtins.bool
     """From a recovering learner: true if it understands Waiting."""
+    max_lanes: _builtins.int
+    """From a recovering island: the most Lanes that it takes."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -1804,6 +1819,16 @@ class RecoverHello(_message.Message):
     def trace(self) -> _trace_pb2.Trace:
         """From a donor: the unacknowledged entries of its trace."""
 
+    @_builtins.property
+    def lanes(self) -> Global___Lanes:
+        """From a donor that has been offered lanes and uses them."""
+
+    @_builtins.property
+    def window(self) -> Global___Window:
+        """Makes this call one window in a lane, to a shard or to a leader without shards. The donor's
+        chunks are passed on to the recovering learner's call that names the same window.
+        """
+
     def __init__(
         self,
         *,
@@ -1816,14 +1841,90 @@ class RecoverHello(_message.Message):
         trace: _trace_pb2.Trace | None = ...,
         pending: _builtins.bool = ...,
         accepts_waiting: _builtins.bool = ...,
+        max_lanes: _builtins.int = ...,
+        lanes: Global___Lanes | None = ...,
+        window: Global___Window | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "lanes", b"lanes", "trace", b"trace", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_waiting", b"accepts_waiting", "clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "learner_id", b"learner_id", "pending", b"pending", "recovery_id", b"recovery_id", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_waiting", b"accepts_waiting", "clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "lanes", b"lanes", "learner_id", b"learner_id", "max_lanes", b"max_lanes", "pending", b"pending", "recovery_id", b"recovery_id", "trace", b"trace", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecoverHello: _TypeAlias = RecoverHello  # noqa: Y015
+
+@_typing.final
+class Lanes(_message.Message):
+    """Describes inner state that travels from the ranks of one island to those of another. Its tensor
+    data is cut into windows, and window i takes lane i mod count through shard i mod count mod S.
+    The recovery's own stream carries the safetensors header, each window's XXH3-128, and a last byte.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    HEADER_BYTES_FIELD_NUMBER: _builtins.int
+    DATA_BYTES_FIELD_NUMBER: _builtins.int
+    WINDOW_BYTES_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Random; only the two learners know it."""
+    count: _builtins.int
+    """The number of lanes."""
+    header_bytes: _builtins.int
+    """Size of the safetensors header, with its length."""
+    data_bytes: _builtins.int
+    """Size of the tensor data."""
+    window_bytes: _builtins.int
+    """Size of every window but the last."""
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in Donate; the leader sets them for the recovering learner."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        count: _builtins.int = ...,
+        header_bytes: _builtins.int = ...,
+        data_bytes: _builtins.int = ...,
+        window_bytes: _builtins.int = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "data_bytes", b"data_bytes", "header_bytes", b"header_bytes", "key", b"key", "shard_addresses", b"shard_addresses", "window_bytes", b"window_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Lanes: _TypeAlias = Lanes  # noqa: Y015
+
+@_typing.final
+class Window(_message.Message):
+    """Names a window of inner state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Lanes.key."""
+    number: _builtins.int
+    """Its index."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Window: _TypeAlias = Window  # noqa: Y015
 
 @_typing.final
 class RecoverResponse(_message.Message):
@@ -1889,6 +1990,7 @@ class RecoverHeader(_message.Message):
     DONOR_ID_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
+    LANES_FIELD_NUMBER: _builtins.int
     donor_id: _builtins.str
     """Donor's learner id."""
     @_builtins.property
@@ -1899,16 +2001,21 @@ class RecoverHeader(_message.Message):
     def encoding(self) -> _types_pb2.Encoding:
         """How it was encoded."""
 
+    @_builtins.property
+    def lanes(self) -> Global___Lanes:
+        """Set if the tensor data travels in lanes."""
+
     def __init__(
         self,
         *,
         donor_id: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
         encoding: _types_pb2.Encoding | None = ...,
+        lanes: Global___Lanes | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding", "lanes", b"lanes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "donor_id", b"donor_id", "encoding", b"encoding"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "donor_id", b"donor_id", "encoding", b"encoding", "lanes", b"lanes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -166,7 +166,7 @@ class Script:
             yield Step("Read", [pb.ReadRequest(run_id=run_id, version=wanted, held=held)])
         for base in (None, older):
             part = SHARE.range_of(self._layout, 0)
-            yield Step("Watch", [range_request("a", 0, part, base, newest)])
+            yield Step("Watch", [range_request("a", 0, part.shard, base, newest)])
         yield Step(self._redirected, [])
 
 

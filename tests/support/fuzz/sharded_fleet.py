@@ -126,7 +126,7 @@ class Strangers:
                     chunk_at(bytes(64), 32),
                 ]
             case "Watch":
-                return [range_request(whole.learner_id, fragment, part, seed, version)]
+                return [range_request(whole.learner_id, fragment, part.shard, seed, version)]
             case "Read":
                 request = shard_pb2.ReadRequest(
                     run_id=run_id, shard=part.shard, fragment=fragment,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import functools
@@ -24,12 +25,20 @@ from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.layout import layout_in
+from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client import DilocoError, Island, Learner, OptimizerState, RunSettings, UsageError
+from learner_client.core.progress import ProgressMeter
+from learner_client.island import transfers
+from learner_client.island.calls import Calls
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
-from learner_client.island.shard_copies import ShardCopies
-from learner_client.model.tensors import local_tensor
+from learner_client.model.parts import module_of
+from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.sync.state_transfer import IncomingState, OutgoingState
+from learner_client.sync.updates import StagedUpdate
+from learner_client.transport.runtime import Runtime
 from tests.support.learner.fake_cuda import fake_cuda
 from tests.support.learner.published_kit import fused_model
 
@@ -99,13 +108,13 @@ def enter_with_side_stream(kind: str, options: dict) -> None:
 
 def count_gathers() -> None:
     now.gathers = patches.enter_context(
-        mock.patch.object(ShardCopies, "_send", autospec=True, side_effect=ShardCopies._send)
+        mock.patch.object(transfers, "gather", side_effect=transfers.gather)
     )
 
 
 def shard_traffic() -> list:
-    """Parts that this rank has sent and that it holds."""
-    return [now.gathers.call_count, len(now.island._parameters.copies._parts)]
+    """Copies whose blocks this rank has exchanged, and values that it holds."""
+    return [now.gathers.call_count, len(now.island._calls.held.shares)]
 
 
 def abandon(rank: int) -> bool:
@@ -113,7 +122,7 @@ def abandon(rank: int) -> bool:
     if dist.get_rank() == rank:
         now.island.__exit__(ValueError, ValueError(), None)
     leave()
-    return any(x.name == "island-shards" for x in threading.enumerate())
+    return any(x.name == "island-calls" for x in threading.enumerate())
 
 
 def step() -> None:
@@ -240,12 +249,57 @@ def hooked_and_resumed() -> None:
     assert [whole(x) for x in model.parameters()] == [whole(x) for x in twin.parameters()]
 
 
-def with_state(kind: str):
+def with_state(kind: str, make=torch.optim.AdamW):
+    """The parts of an island that hand over its inner state, until `close_sides`."""
     model, ranks = spread(kind), Ranks(240)
-    optimizer = torch.optim.AdamW(model.parameters())
-    local = OptimizerState(model, optimizer)
-    state = IslandInnerState(ranks, IslandParameters(ranks, model, None), local)
-    return SimpleNamespace(model=model, optimizer=optimizer, ranks=ranks, state=state)
+    return side_of(model, make(model.parameters()), ranks)
+
+
+def side_of(model, optimizer, ranks, **options):
+    calls = patches.enter_context(contextlib.closing(Calls(ranks)))
+    parameters = IslandParameters(ranks, calls, module_of(model), **options)
+    state = IslandInnerState(ranks, calls, parameters, OptimizerState(model, optimizer))
+    return SimpleNamespace(
+        model=model, optimizer=optimizer, ranks=ranks, parameters=parameters, state=state
+    )
+
+
+def close_sides() -> None:
+    dist.barrier()
+    patches.close()
+
+
+async def pass_on(outgoing, receiver):
+    runtime = Runtime()
+    incoming, offset = receiver(await outgoing.describe(runtime, ProgressMeter())), 0
+    async for chunk in outgoing.chunks(runtime):
+        await incoming.take(offset, chunk, runtime)
+        offset += len(chunk)
+    return incoming.finish()
+
+
+def given_by(donor) -> dict:
+    """On rank 0, the state that a single process receives from an island."""
+    given = {}
+
+    def give() -> None:
+        outgoing = donor.state.outgoing(donor.state.capture(), synchronizer_pb2.Donate())
+        given.update(asyncio.run(pass_on(outgoing, lambda x: IncomingState(x, 1 << 20))))
+
+    with mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 101):
+        donor.ranks.on_root(give)
+    return given
+
+
+def give_to(taker, given: dict) -> None:
+    def receiver(encoding):
+        return taker.state.incoming(synchronizer_pb2.RecoverHeader(encoding=encoding), 1 << 20)
+
+    def take() -> None:
+        taker.state.restore(asyncio.run(pass_on(OutgoingState(given), receiver)))
+
+    with mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 77):
+        taker.ranks.on_root(take)
 
 
 def moments(side) -> list:
@@ -254,12 +308,12 @@ def moments(side) -> list:
 
 
 def hand_over(giving: str, taking: str) -> None:
-    donor, taker, given = with_state(giving), with_state(taking), {}
+    donor, taker = with_state(giving), with_state(taking)
     train(donor.model, donor.optimizer)
-    donor.ranks.on_root(lambda: given.update(donor.state.capture()))
+    given = given_by(donor)
 
     def restore(changes: dict) -> None:
-        taker.ranks.on_root(lambda: taker.state.restore(given | changes))
+        give_to(taker, given | changes)
 
     for wrong, reason in (
         (torch.tensor([0.0] * 6 + [torch.nan]), "NON_FINITE"),  # in the last rank's shard
@@ -271,6 +325,7 @@ def hand_over(giving: str, taking: str) -> None:
     restore({})
     assert moments(taker) == moments(donor)
     train(taker.model, taker.optimizer)
+    close_sides()
 
 
 def hand_over_partitions() -> int:
@@ -279,18 +334,13 @@ def hand_over_partitions() -> int:
         warnings.simplefilter("ignore", DeprecationWarning)  # PyTorch's own use of torch.jit
         from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    def side():
-        model, ranks = spread("ddp"), Ranks(240)
-        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
-        local = OptimizerState(model, optimizer)
-        state = IslandInnerState(ranks, IslandParameters(ranks, model, None), local)
-        return SimpleNamespace(model=model, optimizer=optimizer, ranks=ranks, state=state)
-
-    donor, taker, given = side(), side(), {}
+    make = functools.partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW)
+    donor, taker = with_state("ddp", make), with_state("ddp", make)
     train(donor.model, donor.optimizer)
-    donor.ranks.on_root(lambda: given.update(donor.state.capture()))
+    given = given_by(donor)
     assert len(given) == (18 if dist.get_rank() == 0 else 0)
-    taker.ranks.on_root(lambda: taker.state.restore(given))
+    give_to(taker, given)
+    close_sides()
     ours, theirs = (x.optimizer.optim.state_dict()["state"] for x in (taker, donor))
     torch.testing.assert_close(ours, theirs, atol=0, rtol=0)
     return len(ours)
@@ -300,8 +350,10 @@ def frozen_digests(kind: str) -> list:
     model, ranks = spread(kind), Ranks(240)
     for parameter in list(model.parameters())[:3]:
         parameter.requires_grad_(False)
-    parameters = IslandParameters(ranks, model, None)
-    return ranks.on_root(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
+    parameters = side_of(model, torch.optim.SGD(model.parameters()), ranks).parameters
+    found = ranks.on_root(lambda: [[x.name, x.digest.hex()] for x in parameters.frozen_tensors()])
+    close_sides()
+    return found
 
 
 def overwrite_master_weights_and_nan(kind: str) -> None:
@@ -312,18 +364,26 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
         parameter.grad = torch.full_like(parameter, torch.nan)
     optimizer.step()
     masters = {parameter: parameter.detach().float() for parameter in model.parameters()}
-    parameters = IslandParameters(ranks, model, None, weight_copies=masters)
-    state = IslandInnerState(ranks, parameters, OptimizerState(model, optimizer))
+    side = side_of(model, optimizer, ranks, weight_copies=masters)
+    parameters, carrier = side.parameters, side.parameters.carrier
 
     def restore() -> None:
         for fragment in layout_in(RunSettings(), parameters.tensors).fragments:
-            written, read = torch.full((2, fragment.num_elements), 1 + 2.0**-12)
-            parameters.write_fragment(fragment, written)
-            parameters.read_fragment(fragment, read.zero_())
-            assert torch.equal(read, written)
-        state.repair()
+            written = bytes_of(torch.full((fragment.num_elements,), 1 + 2.0**-12))
+            update = StagedUpdate(
+                fragment=fragment.index,
+                base=None,
+                result=Version(1, 1, copy_digest(written)),
+                codec="fp32",
+                num_elements=fragment.num_elements,
+                payload=written,
+            )
+            parameters.write_fragment(fragment, carrier.apply(update, None))
+            assert carrier.digest(fragment, carrier.read(fragment)) == update.result.digest
+        side.state.repair()
 
     ranks.on_root(restore)
+    close_sides()
     for parameter, master in masters.items():
         assert (local_tensor(parameter) == 1).all()
         assert (local_tensor(master) == 1 + 2.0**-12).all()

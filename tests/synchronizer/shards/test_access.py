@@ -141,7 +141,7 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
             group, seed = fleet.engine.fragments.group, fleet.engine.updates.version(1)
             await fleet.round()
             part, newest = group.ranges(1)[0], fleet.engine.updates.version(1)
-            fetch = range_request("a", 1, part, seed, newest)
+            fetch = range_request("a", 1, part.shard, seed, newest)
             header, ranges = fleet.encoded(0, pull := await fleet.pulled())
             target = next(x for x in ranges.parts if x.shard == part.shard)
             push = [range_messages(header, target)[0], chunk_at(b"x" * 64, 0)]

@@ -9,6 +9,7 @@ from decoupled_diloco.layout import TensorSpec, ranges_of
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
+from decoupled_diloco.v1.synchronizer_pb2 import UpdateHeader
 from decoupled_diloco.values.versions import SLAB, DigestKind, copy_digest
 from diloco_fleet.chaos.network.proxy import Proxies
 from learner_client.sync import striped_watch
@@ -52,8 +53,9 @@ async def far_from_the_shards(path):
 
 async def fetched_digest(fleet):
     version = fleet.engine.updates.version(1)
-    requests = [(x, range_request("a", 1, x, None, version)) for x in ranges_of(fleet.layout, 1, 2)]
-    updates = await fleet.routes.fetch(fleet.replica.addresses, requests)
+    request = range_request("a", 1, 0, None, version)
+    header = UpdateHeader(shard_addresses=fleet.replica.addresses)
+    updates = await fleet.routes.fetch(header, request, ranges_of(fleet.layout, 1, 2))
     whole = b"".join(x.vectors()[0].buffers.codes for x in updates)
     return copy_digest(memoryview(whole), DigestKind.XXH3)
 

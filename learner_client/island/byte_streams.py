@@ -1,0 +1,80 @@
+"""Reads and writes tensors that are spread over the ranks as one sequence of bytes.
+
+The bytes are those of the whole tensors, end to end. A rank sees them a *window* at a time, so none
+needs more memory than that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from learner_client.island import transfers
+from learner_client.island.blocks import Placement, Routing, Run, Vector
+from learner_client.island.boxes import whole_box
+from learner_client.island.calls import Call
+from learner_client.model.buffer_pool import host_vector
+
+Windows = Sequence[Sequence[int]]
+"""Rows of a rank, and the start and stop of its window in bytes."""
+
+
+class SpreadTensor(NamedTuple):
+    """A whole tensor and its holders."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    placement: Placement
+
+
+class ByteStream:
+    """One rank's view of the sequence. All ranks must make the same calls, within one job.
+
+    Args:
+        rank: this rank.
+        tensors: the same on all ranks, in order.
+        local: this rank's shards, by its names for them. They must be contiguous to be written.
+
+    Attributes:
+        tensors: as given.
+        local: as given.
+        starts: the position of each tensor, and then the length of the sequence.
+    """
+
+    def __init__(
+        self, rank: int, tensors: Sequence[SpreadTensor], local: Mapping[str, Tensor]
+    ) -> None:
+        self._rank, self.tensors, self.local = rank, tensors, local
+        self._vector = Vector([_run_of(x) for x in tensors])
+        self.starts = self._vector.starts
+
+    def read(self, call: Call, windows: Windows) -> Tensor:
+        """Returns the bytes of this rank's window, uint8 on the CPU."""
+        routing = self._routing(windows)
+        flat = host_vector(transfers.size_of(routing.reads), torch.uint8)
+        transfers.pack(routing.reads, self._bytes_of, flat)
+        return transfers.gather(call, self._rank, routing, flat)
+
+    def write(self, call: Call, windows: Windows, data: Tensor) -> None:
+        """Writes the bytes of this rank's window, uint8 on the CPU, into all their holders."""
+        routing = self._routing(windows)
+        flat = transfers.spread(call, self._rank, routing, data)
+        transfers.unpack(routing.writes, self._bytes_of, flat)
+
+    def _routing(self, windows: Windows) -> Routing:
+        return self._vector.routing(self._rank, {rank: window for rank, *window in windows})
+
+    def _bytes_of(self, name: str) -> Tensor:
+        tensor = self.local[name]
+        return tensor.reshape(-1).view(torch.uint8).view(*tensor.shape, tensor.dtype.itemsize)
+
+
+def _run_of(tensor: SpreadTensor) -> Run:
+    """Gives a tensor another dimension for the bytes of an element."""
+    element = (0, tensor.dtype.itemsize)
+    placement = {(*box, element): holders for box, holders in tensor.placement.items()}
+    return Run((*whole_box(tensor.shape), element), placement)

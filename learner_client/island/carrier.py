@@ -1,0 +1,363 @@
+"""Rank 0's side of the divided work on fragments: it directs the ranks and holds no values.
+
+Each rank sends and fetches its own parts. If one cannot, or the synchronizer takes no parts, rank 0
+*relays*: it joins the encoded parts of a push, and cuts each update. The ranks still do the
+arithmetic then, and the synchronizer gets the same values.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from decoupled_diloco.codecs import Payload, get_codec, join_payloads, payload_digest
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.kernels import Floats
+from decoupled_diloco.layout import Fragment
+from decoupled_diloco.layout.ranges import cut_fragment
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import DigestKind, Version, digest_of_slabs
+from learner_client.core.retry import Backoff
+from learner_client.island.calls import Calls
+from learner_client.island.connections import Connections, part_payload, to_text
+from learner_client.island.messages import Message
+from learner_client.island.parts import Part, parts_of
+from learner_client.island.shares import relayed
+from learner_client.model.captures import PushWork
+from learner_client.model.parameters import Parameters
+from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
+from learner_client.sync.push_messages import Parts, combined, count_shards, encode_for, ranges_at
+from learner_client.sync.routes import Routes
+from learner_client.sync.updates import RangeChange, StagedUpdate, change_of, check_digest
+from learner_client.sync.uplink import Upload
+from learner_client.transport.tasks import cancel
+
+_LOG = logging.getLogger(__name__)
+
+_MOST_RETRY_S: Final = 60.0
+"""Seconds between the attempts of ranks that cannot reach the leader."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Fetched:
+    num_bytes: int
+    apply: Callable[[Version, torch.Tensor | None], torch.Tensor]
+
+
+class IslandCarrier(Carrier):
+    """The `Carrier` of an island. Its tensors and arrays are empty tokens of ``calls.held``.
+
+    Args:
+        parameters: the island's parameters.
+        calls: the island's background channel.
+        connections: this rank's connections; None if the other ranks are not to connect.
+        copy: has all ranks copy a fragment from the model, as the value of a token.
+
+    Attributes:
+        are_connected: whether all ranks reach the leader.
+    """
+
+    is_divided = True
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        calls: Calls,
+        connections: Connections | None,
+        copy: Callable[[Fragment, object], None],
+    ) -> None:
+        super().__init__(parameters)
+        self._calls, self._held, self._copy = calls, calls.held, copy
+        self._connections = connections if calls.world_size > 1 else None
+        self.fetches_parts = self._connections is not None
+        self._session: tuple[str, str] | None = None
+        self._name = self._logged = ""
+        self.are_connected = False
+        self._probing: asyncio.Task[None] | None = None
+
+    # -- the ranks' connections ------------------------------------------------------------
+
+    async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
+        """See ``Carrier``. Only the join waits to learn whether all ranks reach the leader."""
+        if self._connections is None:
+            return
+        is_first, self._connections.own_routes = self._session is None, routes
+        await self.aclose()
+        self._session, self._name = (leader, to_text(caller)), caller.watcher_id
+        if is_first:
+            await self._probe()
+        if not self.are_connected:
+            self._probing = asyncio.create_task(self._keep_probing(is_due=not is_first))
+
+    async def aclose(self) -> None:
+        """See ``Carrier``."""
+        probing, self._probing = self._probing, None
+        if probing is not None:
+            await cancel(probing)
+
+    async def transfer(self, name: str, *arguments: object, value: object) -> list[Any]:
+        """Runs one of the `Connections`' transfers on all ranks, with the token of its value."""
+        assert self._session is not None, "connected"
+        number = self._held.number(value)
+        return await self._calls.transfer(name, *self._session, *arguments, number, keep=value)
+
+    async def _probe(self) -> None:
+        assert self._session is not None, "connected"
+        try:
+            await self._calls.transfer("reach", *self._session)
+        except DilocoError as error:
+            self._log(f"another rank cannot reach the leader: {error.message}")
+        else:
+            self.are_connected = True
+
+    async def _keep_probing(self, *, is_due: bool = False) -> None:
+        backoff = Backoff(first_s=1.0, most_s=_MOST_RETRY_S)
+        if is_due:
+            await self._probe()
+        while not self.are_connected:
+            await asyncio.sleep(backoff.failed(1.0))
+            await self._probe()
+
+    def _on_lost(self, error: DilocoError) -> None:
+        _LOG.info("%s: rank 0 takes over a transfer: %s", self._name, error)
+        self.are_connected = False
+        if self._probing is None or self._probing.done():
+            self._probing = asyncio.create_task(self._keep_probing())
+
+    def _is_direct(self, parts: Sequence[Part], max_parts: int) -> bool:
+        if not self.are_connected:
+            return False
+        if not max_parts:
+            self._log("the synchronizer or a shard is of an earlier release")
+        elif (most := max(x.siblings for x in parts)) > max_parts:
+            self._log(
+                f"{most} ranks would connect to a process that takes {max_parts}; raise the "
+                "synchronizer's max_peer_streams, or add shards"
+            )
+        return all(x.siblings <= max_parts for x in parts)
+
+    def _log(self, why: str) -> None:
+        if not self._logged:
+            _LOG.warning("%s: rank 0 carries the bytes of all ranks, because %s", self._name, why)
+        self._logged = why
+
+    # -- published copies ------------------------------------------------------------------
+
+    def read(self, fragment: Fragment) -> torch.Tensor:
+        """See ``Carrier``."""
+        copy, vector, number = self._held.new_token(), self._held.new_token(), self._held.number
+        self._copy(fragment, copy)
+        self._calls.run("publish", fragment.index, number(copy), number(vector))
+        return vector
+
+    def digest(self, fragment: Fragment, vector: torch.Tensor) -> bytes:
+        """See ``Carrier``."""
+        replies = self._calls.run("digest", self._held.number(vector))
+        return self._joined_digest(fragment.index, fragment.num_elements, replies)
+
+    def _owners(self, fragment: int, size: int) -> list[int]:
+        return [x.shard for x in cut_fragment(fragment, size, self._calls.world_size)]
+
+    def _joined_digest(self, fragment: int, size: int, replies: Sequence[Message]) -> bytes:
+        return digest_of_slabs(
+            bytes.fromhex(replies[x].value) for x in self._owners(fragment, size)
+        )
+
+    # -- pushes ----------------------------------------------------------------------------
+
+    def encode_seed(self, fragment: Fragment, vector: torch.Tensor, wanted: PushFormat) -> Encoded:
+        """See ``Carrier``."""
+        return self._encode(fragment, wanted, base=vector)
+
+    def encode_push(
+        self, fragment: Fragment, work: PushWork, owed: Floats | None, wanted: PushFormat
+    ) -> Encoded:
+        """See ``Carrier``."""
+        has_feedback = wanted.feedback_decay is not None
+        residual = self._held.add(np.empty(0, np.float32)) if has_feedback else None
+        values = {"base": work.base, "copy": work.capture, "owed": owed, "residual": residual}
+        return self._encode(fragment, wanted, **values)._replace(residual=residual)
+
+    def _encode(self, fragment: Fragment, wanted: PushFormat, **tokens: object) -> Encoded:
+        index, size = fragment.index, fragment.num_elements
+        parts = self._parts(index, size, wanted.shards)
+        payloads = self._held.new_token() if self._is_direct(parts, wanted.max_parts) else None
+        tokens["payloads"] = payloads
+        use = {key: self._held.number(x) for key, x in tokens.items() if x is not None}
+        replies = self._calls.run("encode", index, size, asdict(wanted), use)
+        described = [iter(x.value) for x in replies]
+        encodings = [_encoding(wanted.codec, x, *next(described[x.rank])) for x in parts]
+        if payloads is None:
+            return _join(fragment, wanted, parts, encodings, replies)
+        by_shard = itertools.groupby(zip(parts, encodings, strict=True), lambda x: x[0].span.shard)
+        ranges = [combined([x for _, x in each], has_parts=True) for _, each in by_shard]
+        upload = partial(self._upload, wanted.shards, parts, encodings, payloads)
+        if not wanted.shards:
+            return Encoded(ranges[0], Parts((), ranges[0].payload_bytes, upload))
+        whole = combined(ranges)
+        return Encoded(whole, Parts(ranges, whole.payload_bytes, upload))
+
+    async def _upload(  # noqa: PLR0917 - bound by position
+        self,
+        shards: Sequence[str],
+        parts: Sequence[Part],
+        encodings: Sequence[types_pb2.Encoding],
+        payloads: torch.Tensor,
+        routes: Routes,
+        header: pb.PushHeader,
+        upload: Upload,
+    ) -> None:
+        key = pb.PushHeader(
+            learner_id=header.learner_id,
+            incarnation=header.incarnation,
+            global_step=header.global_step,
+            fragment=header.fragment,
+        )
+        arguments = to_text(key), list(shards), upload.chunk_bytes
+        try:
+            await self.transfer("upload", *arguments, value=payloads)
+        except DilocoError as error:
+            self._on_lost(error)
+            replies = await asyncio.to_thread(self._take_payloads, payloads)
+            for part, encoding, payload in zip(
+                parts, encodings, _in_order(parts, replies), strict=True
+            ):
+                own = Upload(upload.chunk_bytes)
+                await routes.upload(key, part_payload(part, encoding, payload, shards), own)
+        upload.record_sent()
+
+    def _take_payloads(self, payloads: torch.Tensor) -> list[Message]:
+        return self._calls.run("payloads", self._held.number(payloads))
+
+    def _parts(self, fragment: int, size: int, shards: Sequence[str]) -> Sequence[Part]:
+        return parts_of(fragment, size, self._calls.world_size, count_shards(shards))
+
+    # -- updates ---------------------------------------------------------------------------
+
+    async def fetch(
+        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+    ) -> Fetched | None:
+        """See ``Carrier``."""
+        index, size, shards = fragment.index, fragment.num_elements, header.shard_addresses
+        spans, parts = ranges_at(fragment, shards), self._parts(index, size, shards)
+        if self._is_direct(parts, header.max_parts):
+            try:
+                return await self._fetch_parts(routes, fragment, header, request)
+            except DilocoError as error:
+                self._on_lost(error)
+        if (ranges := await routes.fetch(header, request, spans)) is None:
+            return None
+
+        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
+            return self._relay(index, parts, [change_of(x) for x in ranges], result, held)
+
+        return _Fetched(sum(x.num_bytes for x in ranges), apply)
+
+    async def _fetch_parts(
+        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+    ) -> Fetched | None:
+        fetched, index, size = self._held.new_token(), fragment.index, fragment.num_elements
+        sizes = await self.transfer("fetch", to_text(header), to_text(request), size, value=fetched)
+        if None in sizes:
+            return None
+        routes.record_chunk((index, "parts"), sum(sizes))
+
+        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
+            run = partial(self._calls.run, "apply fetched", self._held.number(fetched))
+            return self._apply(run, index, size, result, held)
+
+        return _Fetched(sum(sizes), apply)
+
+    def apply(
+        self, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+    ) -> torch.Tensor:
+        """See ``Carrier``."""
+        change, parts = update.change(held), self._parts(update.fragment, update.num_elements, ())
+        base = None if held is None else held[1]
+        return self._relay(update.fragment, parts, [change], update.result, base)
+
+    def _relay(
+        self,
+        fragment: int,
+        parts: Sequence[Part],
+        changes: Sequence[RangeChange],
+        result: Version,
+        held: torch.Tensor | None,
+    ) -> torch.Tensor:
+        rows, data = relayed(parts, changes)
+        run = partial(self._calls.run, "apply relayed", rows, data=data)
+        return self._apply(run, fragment, changes[-1].stop, result, held)
+
+    def _apply(
+        self,
+        run: Callable[[int | None, int], Sequence[Message]],
+        fragment: int,
+        size: int,
+        result: Version,
+        held: torch.Tensor | None,
+    ) -> torch.Tensor:
+        """Runs a job that applies an update, and checks the digest of the whole fragment."""
+        vector = self._held.new_token()
+        number = self._held.number(vector)
+        replies = run(None if held is None else self._held.number(held), number)
+        if DigestKind.of(result.digest) is DigestKind.XXH3:
+            digest = self._joined_digest(fragment, size, replies)
+        else:  # SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other.
+            hashed = hashlib.sha256()
+            for rank in self._owners(fragment, size):
+                hashed.update(self._calls.run("values", number, rank)[rank].data[0])
+            digest = hashed.digest()
+        check_digest(fragment, digest, result)
+        return vector
+
+
+def _encoding(codec: str, part: Part, num_bytes: int, digest: str) -> types_pb2.Encoding:
+    return types_pb2.Encoding(
+        codec=codec,
+        num_elements=part.span.num_elements,
+        payload_bytes=num_bytes,
+        digest=bytes.fromhex(digest),
+    )
+
+
+def _in_order(parts: Sequence[Part], replies: Sequence[Message]) -> Iterator[Payload]:
+    data = [iter(x.data) for x in replies]
+    return (next(data[x.rank]) for x in parts)
+
+
+def _join(
+    fragment: Fragment,
+    wanted: PushFormat,
+    parts: Sequence[Part],
+    encodings: Sequence[types_pb2.Encoding],
+    replies: Sequence[Message],
+) -> Encoded:
+    """Returns the push that a single process would have encoded."""
+    rows = list(zip(parts, encodings, _in_order(parts, replies), strict=True))
+
+    def join_range(wanted_part: slice) -> tuple[types_pb2.Encoding, Payload]:
+        start, stop, _ = wanted_part.indices(fragment.num_elements)
+        own = [row for row in rows if start <= row[0].span.start < stop]
+        if len(own) == 1:
+            return own[0][1:]
+        payloads = [(payload, part.span.num_elements) for part, _, payload in own]
+        payload = join_payloads(get_codec(wanted.codec), payloads, compress=wanted.compress)
+        encoding = types_pb2.Encoding(
+            codec=wanted.codec,
+            num_elements=stop - start,
+            payload_bytes=len(payload),
+            digest=payload_digest(payload, wanted.protocol),
+        )
+        return encoding, payload
+
+    return Encoded(*encode_for(wanted.shards, fragment, join_range))

@@ -1,0 +1,133 @@
+"""Moves fragments between the model and the ranks' ranges. Every rank runs the same code.
+
+The training thread only copies a rank's own blocks, out of the model or into it. The blocks travel
+to their owners when a fragment is pulled, and back before an update is offered, both in jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decoupled_diloco.layout import Piece
+from decoupled_diloco.layout.ranges import cut_fragment
+from learner_client.island import transfers
+from learner_client.island.blocks import Routing, Run, Vector, all_of
+from learner_client.island.boxes import Box, whole_box
+from learner_client.island.calls import Call, Calls
+from learner_client.island.whole_model import WholeModel
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.side_stream import HostCopy, slabs_of
+
+_DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
+_EXACT: Final = ("float32", "float64")
+
+
+class _Plan(NamedTuple):
+    routing: Routing
+    is_exact: bool
+    """Whether the model holds the fragment's published copy without rounding."""
+
+
+class FragmentExchange:
+    """One rank's part in moving fragments. Values are named by their numbers in ``calls.held``.
+
+    Args:
+        calls: the island's background channel.
+        own: this rank's parameters.
+        model: says which rank holds what.
+    """
+
+    def __init__(self, calls: Calls, own: ModuleParameters, model: WholeModel) -> None:
+        self._calls, self._own, self._model = calls, own, model
+        self._rank, self._shares = calls.rank, calls.held.shares
+        self._plans: dict[int, _Plan] = {}
+        calls.jobs |= {"plan": self._plan, "spread": self._spread}
+
+    # -- on the training thread ------------------------------------------------------------
+
+    def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
+        """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
+        reads, side = self._plans[fragment].routing.reads, self._own.side_stream
+        with self._calls.in_order():
+            self._calls.held.drop(released)
+            size = transfers.size_of(reads)
+            if side is None:
+                flat = host_vector(size)
+            else:
+                flat = torch.empty(size, dtype=torch.float32, device=side.device)
+            transfers.pack(reads, self._own.weights, flat)
+            self._shares[number] = flat if side is None else side.to_host(flat)
+
+    def write(self, fragment: int, number: int) -> None:
+        """Writes the blocks that the job ``spread`` has brought into the model."""
+        writes, side = self._plans[fragment].routing.writes, self._own.side_stream
+        with self._calls.in_order():
+            staged = self._shares.pop(number)
+            flat = staged if side is None else side.to_device(staged)
+            with self._own.overwriting(fragment, [(x.name, x.index) for x in all_of(writes)]):
+                transfers.unpack(writes, self._own.weights, flat)
+
+    # -- in jobs ---------------------------------------------------------------------------
+
+    def gather(self, call: Call, fragment: int, number: int) -> Tensor:
+        """Returns this rank's range of a copy, fp32 on the CPU."""
+        routing, flat = self._plans[fragment].routing, self._shares[number]
+        if isinstance(copy := flat, HostCopy):
+            copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
+        return transfers.gather(call, self._rank, routing, flat)
+
+    def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
+        """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
+        routing, is_exact = self._plans[fragment]
+        if is_exact:
+            return vector
+        # Only a holder knows whether it has master weights.
+        sends = {
+            owner: _codes([self._own.written_dtype(fragment, x.name) for x in blocks])
+            for owner, blocks in routing.reads.items()
+        }
+        own = {self._rank: sends.pop(self._rank)} if self._rank in sends else {}
+        codes = {
+            k: _codes([_DTYPES[0]] * len(x)) for k, x in routing.sources.items() if k not in own
+        }
+        call.exchange(sends, codes)
+        view = host_vector(routing.size)
+        for source, each in (codes | own).items():
+            for block, code in zip(routing.sources[source], each.tolist(), strict=True):
+                block.within(view).copy_(block.within(vector).to(_DTYPES[code]))
+        return view
+
+    def _plan(self, _: Call, fragment: int, rows: Sequence[Sequence[Any]]) -> None:
+        pieces = [
+            Piece(tensor=tensor, dim=dim, start=start, stop=stop, shape=tuple(shape))
+            for tensor, dim, start, stop, shape in rows
+        ]
+        vector = Vector([Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces])
+        ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
+        routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
+        is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
+        self._plans[fragment] = _Plan(routing, is_exact)
+
+    def _spread(self, call: Call, fragment: int, published: int, number: int) -> None:
+        routing = self._plans[fragment].routing
+        flat = transfers.spread(call, self._rank, routing, self._shares[published])
+        if (side := self._own.side_stream) is None:
+            self._shares[number] = flat
+            return
+        self._shares[number] = slabs = side.pinned(flat.numel())
+        for pinned, slab in zip(slabs, slabs_of(flat), strict=True):
+            pinned.copy_(slab)
+
+
+def _box_of(piece: Piece) -> Box:
+    box = whole_box(piece.shape)
+    return tuple((piece.start, piece.stop) if dim == piece.dim else x for dim, x in enumerate(box))
+
+
+def _codes(dtypes: Sequence[torch.dtype]) -> Tensor:
+    return torch.tensor([_DTYPES.index(x) for x in dtypes], dtype=torch.uint8, device="cpu")

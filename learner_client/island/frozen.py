@@ -1,0 +1,90 @@
+"""Describes an island's frozen parameters for the join. The ranks share the hashing."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.core.progress import note_progress
+from learner_client.island.byte_streams import ByteStream, SpreadTensor, Windows
+from learner_client.island.calls import Call, Calls
+from learner_client.island.messages import Message
+from learner_client.island.ranks import Ranks
+from learner_client.island.whole_model import WholeModel
+from learner_client.model.frozen import digest_of_weights
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.tensors import local_tensor
+
+
+class IslandFrozen:
+    """The frozen parameters of all ranks. Creating it is a collective."""
+
+    def __init__(
+        self, ranks: Ranks, calls: Calls, own: ModuleParameters, model: WholeModel
+    ) -> None:
+        self._calls, self._model, self._own = calls, model, own.frozen
+        is_spread = {name: isinstance(x, DTensor) for name, x in own.frozen.items()}
+        rows = ranks.share([is_spread, own.shares_frozen])
+        self._is_shared = all(is_shared for names, is_shared in rows if names)
+        holders: dict[str, list[tuple[int, str]]] = {}
+        spread: dict[str, None] = {}
+        for rank, (names, _) in enumerate(rows):
+            for local, is_sharded in names.items():
+                if not is_sharded:
+                    holders.setdefault(model.name_of(local), []).append((rank, local))
+                elif model.name_of(local) in model.specs:  # Others cannot be read.
+                    spread[model.name_of(local)] = None
+        turns = [(name, x[i % len(x)]) for i, (name, x) in enumerate(holders.items())]
+        self._whole = {name: local for name, (rank, local) in turns if rank == ranks.rank}
+        self._spread = [self._spread_tensor(name) for name in spread]
+        self._names = list(dict.fromkeys(model.name_of(x) for names, _ in rows for x in names))
+        self._stream: ByteStream | None = None
+        calls.jobs |= {"hash whole": self._hash_whole, "hash spread": self._hash_spread}
+
+    def describe(self) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel.frozen_tensors``. Only rank 0 calls it."""
+        calls, specs = self._calls, self._model.specs
+        replies = calls.run("hash whole") if self._names else []
+        for first in range(0, len(self._spread), calls.world_size):
+            replies += calls.run("hash spread", first)
+            note_progress()
+        digests = {name: x for reply in replies for name, x in reply.value.items() if x}
+        return tuple(
+            FrozenTensor(
+                name=name,
+                digest=bytes.fromhex(digests[name]),
+                spec=specs.get(name),
+                shared=self._is_shared and name in specs,
+            )
+            for name in self._names
+            if name in digests
+        )
+
+    def _spread_tensor(self, name: str) -> SpreadTensor:
+        spec = self._model.specs[name]
+        dtype = getattr(torch, spec.dtype)
+        return SpreadTensor(name, spec.shape, dtype, self._model.placements[name])
+
+    def _hash_whole(self, _: Call) -> Message:
+        return _digests({name: self._own[local] for name, local in self._whole.items()})
+
+    def _hash_spread(self, call: Call, first: int) -> Message:
+        """Hashes the tensors from number ``first`` on, one on each rank."""
+        rank = self._calls.rank
+        if self._stream is None:
+            local = {name: local_tensor(x) for name, x in self._own.items()}
+            self._stream = ByteStream(rank, self._spread, local)
+        tensors = self._spread[first : first + self._calls.world_size]
+        starts = self._stream.starts[first : first + len(tensors) + 1]
+        windows: Windows = [(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
+        data = self._stream.read(call, windows).clone()  # A view may be unaligned.
+        return _digests(
+            {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
+        )
+
+
+def _digests(tensors: Mapping[str, torch.Tensor]) -> Message:
+    return Message({name: (digest_of_weights(x) or b"").hex() for name, x in tensors.items()})

@@ -1,0 +1,79 @@
+"""One rank's end of a lane, in which a window of inner state goes to a rank of another island."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+
+import numpy as np
+import xxhash
+
+from decoupled_diloco import memory
+from decoupled_diloco.codecs import Payload, chunk_messages
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.sync.routes import CHUNK_PATIENCE_S, Routes
+
+
+class Lane:
+    """One window's call. Both methods raise ``NO_PROGRESS``, which fails only this attempt.
+
+    Args:
+        routes: this rank's connections.
+        address: the shard that the lane passes through; empty for the leader.
+        hello: names the learner and the window.
+    """
+
+    def __init__(self, routes: Routes, address: str, hello: pb.RecoverHello) -> None:
+        self._routes, self._address, self._hello = routes, address, hello
+
+    async def send(self, window: Payload) -> None:
+        """Sends a window. The leader ends a donation that stalls, and that cancels this."""
+
+        async def requests() -> AsyncIterator[pb.RecoverRequest]:
+            hello = pb.RecoverHello(donor=True)
+            hello.MergeFrom(self._hello)
+            yield pb.RecoverRequest(hello=hello)
+            for message in chunk_messages(pb.RecoverRequest, window):
+                yield message
+
+        async with self._call(requests()) as responses:
+            await anext(responses, None)
+
+    async def receive(self, num_bytes: int, digest: bytes) -> memoryview:
+        """Returns a window, in writable memory, if it has this size and XXH3-128."""
+
+        async def requests() -> AsyncIterator[pb.RecoverRequest]:
+            yield pb.RecoverRequest(hello=self._hello)
+
+        window, at = memory.empty(num_bytes, np.uint8).data, 0
+        async with self._call(requests()) as responses:
+            while (response := await _next(responses)) is not None:
+                data = response.chunk.data[: num_bytes - at]
+                window[at : at + len(data)] = data
+                at += len(data)
+            if at < num_bytes or xxhash.xxh3_128_digest(window) != digest:
+                raise DilocoError(Reason.CORRUPT, "a window does not match its digest")
+        return window
+
+    @contextlib.asynccontextmanager
+    async def _call(
+        self, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncIterator[AsyncGenerator[pb.RecoverResponse, None]]:
+        try:
+            transport = await self._routes.transport_to(self._address)
+            async with contextlib.aclosing(transport.recover(requests)) as responses:
+                yield responses
+        except DilocoError as error:
+            raise DilocoError(
+                Reason.NO_PROGRESS, f"a lane of inner state failed: {error}"
+            ) from None
+
+
+async def _next(responses: AsyncIterator[pb.RecoverResponse]) -> pb.RecoverResponse | None:
+    try:
+        async with asyncio.timeout(CHUNK_PATIENCE_S):
+            return await anext(responses, None)
+    except TimeoutError:
+        raise DilocoError(Reason.UNAVAILABLE, f"nothing came for {CHUNK_PATIENCE_S:g} s") from None

@@ -1,0 +1,101 @@
+"""Sends messages and tensors from one rank to another, from any thread."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decoupled_diloco.codecs import Payload
+from learner_client.island import frames
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.tensors import bytes_of
+
+FOREVER: Final = timedelta(days=3650)
+"""The timeout of a wait for the synchronizer, which may be away for any length of time."""
+
+_NEVER_SENT: Final = (1 << 31) - 1
+
+
+class Message(NamedTuple):
+    """A JSON value, and bytes that are too many for JSON."""
+
+    value: Any = None
+    data: Sequence[Payload] = ()
+
+
+class Sending(NamedTuple):
+    """A message in flight. gloo reads the memory of ``keep`` until `wait` has returned."""
+
+    works: Sequence[dist.Work]
+    keep: object
+
+    def wait(self) -> None:
+        """Blocks until the other rank has taken the message."""
+        for work in self.works:
+            work.wait(FOREVER)
+
+
+class Messenger:
+    """One rank's end of a gloo group. Messages with the same tag arrive in order.
+
+    Every wait raises gloo's ``RuntimeError`` if the other rank has died or closed its end.
+    """
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        self._group = group
+
+    def send(self, rank: int, tag: int, message: Message) -> Sending:
+        """Starts to send a message. It does not block."""
+        frame = frames.tensor_of(frames.frame_of([message.value, [len(x) for x in message.data]]))
+        head, rest = frame[: frames.HEAD_BYTES], frame[frames.HEAD_BYTES :]
+        tensors = [x for x in (head, rest, *map(_borrowed, message.data)) if x.numel()]
+        return Sending([self._group.send([x], rank, tag) for x in tensors], (message, tensors))
+
+    def receive(self, rank: int, tag: int, *, may_wait: bool) -> Message:
+        """Blocks until a message is there; for the group's timeout, unless ``may_wait``."""
+        frame = bytearray(frames.HEAD_BYTES)
+        head = self._group.recv([frames.tensor_of(frame)], rank, tag)
+        head.wait(FOREVER if may_wait else timedelta(0))  # 0 is the group's timeout
+        frame = frame.ljust(frames.size_of(frame))
+        self._fill(frames.tensor_of(frame)[frames.HEAD_BYTES :], rank, tag)
+        value, sizes = frames.value_of(frame)
+        data = [self._fill(host_vector(size, torch.uint8), rank, tag) for size in sizes]
+        return Message(value, [bytes_of(x) for x in data])
+
+    def exchange(
+        self, tag: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
+    ) -> None:
+        """Sends and fills contiguous CPU tensors, by the other rank, all at the same time."""
+        works = [self._group.recv([x], rank, tag) for rank, x in receives.items()]
+        works += [self._group.send([x], rank, tag) for rank, x in sends.items()]
+        for work in works:
+            work.wait()
+
+    def close(self) -> None:
+        """Fails the waits at both ends of all connections."""
+        # gloo cannot cancel a receive. When one times out, it closes all connections of the group.
+        for rank in set(range(self._group.size())) - {self._group.rank()}:
+            with contextlib.suppress(RuntimeError):
+                work = self._group.recv([torch.empty(1, device="cpu")], rank, _NEVER_SENT)
+                work.wait(timedelta(milliseconds=1))
+
+    def _fill(self, tensor: Tensor, rank: int, tag: int) -> Tensor:
+        if tensor.numel():
+            self._group.recv([tensor], rank, tag).wait()
+        return tensor
+
+
+def _borrowed(data: Payload) -> Tensor:
+    """Returns bytes as a tensor without a copy. torch warns of read-only memory, so that is hid."""
+    if not len(data):
+        return torch.empty(0, device="cpu")
+    address = np.frombuffer(data, np.uint8).ctypes.data
+    return torch.frombuffer((ctypes.c_uint8 * len(data)).from_address(address), dtype=torch.uint8)

@@ -1,0 +1,240 @@
+"""Sends and receives an island's inner state a window at a time, so that no rank holds it whole.
+
+Between two islands, each window travels in a *lane* of its own from rank to rank, and rank 0's
+stream carries only the safetensors header and the windows' digests. With any other peer, the
+windows pass through rank 0 and form the payload that a single process would send.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+import xxhash
+from torch import Tensor
+
+from decoupled_diloco.codecs import iter_chunks
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, malformed
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from learner_client.core.progress import ProgressMeter
+from learner_client.island.byte_streams import ByteStream, Windows
+from learner_client.island.calls import Call, Calls
+from learner_client.island.carrier import IslandCarrier
+from learner_client.island.connections import to_text
+from learner_client.island.messages import Message
+from learner_client.island.ranks import ROOT_RANK
+from learner_client.model import safetensors_io
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.inner_state import DisposableState, not_safetensors
+from learner_client.model.safetensors_io import Spec
+from learner_client.model.tensors import bytes_of
+from learner_client.sync.state_transfer import (
+    Incoming,
+    IncomingState,
+    Outgoing,
+    OutgoingState,
+    oversized,
+)
+from learner_client.transport.runtime import Runtime
+
+WINDOW_BYTES = 16 << 20
+
+_MAX_WINDOW_BYTES: Final = 1 << 28
+_DIGEST_BYTES: Final = 16
+_END: Final = b"."
+"""Ends rank 0's stream after the last lane, because the leader ends a recovery at its last byte."""
+
+Expect = Callable[[Sequence[Spec], dict[str, Tensor]], Tensor]
+"""Has the ranks allocate a state, and returns its token. It also enters that into the dict."""
+
+
+class StateTransfers:
+    """One rank's jobs on the windows of a state, which is a `ByteStream` in ``calls.held``."""
+
+    def __init__(self, calls: Calls, carrier: IslandCarrier) -> None:
+        self._calls, self._carrier, self._shares = calls, carrier, calls.held.shares
+        calls.jobs |= {"read window": self._read, "write window": self._write}
+
+    @property
+    def max_lanes(self) -> int:
+        """The ranks that can send or receive windows now; 0 if only rank 0 can."""
+        return self._calls.world_size if self._carrier.are_connected else 0
+
+    def outgoing(self, state: Tensor, donate: pb.Donate) -> Outgoing:
+        """Returns the transfer of a captured state. For rank 0."""
+        if count := min(self.max_lanes, donate.max_lanes):
+            return _OutgoingLanes(self._calls, self._carrier, state, count, donate.shard_addresses)
+        return _OutgoingWindows(self._calls, state)
+
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int, expect: Expect) -> Incoming:
+        """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingState`."""
+        if header.HasField("lanes"):
+            return _IncomingLanes(self._calls, self._carrier, header.lanes, max_bytes, expect)
+        return IncomingState(header.encoding, max_bytes, partial(self._buffers, expect))
+
+    def _buffers(
+        self, expect: Expect, specs: Sequence[Spec], tensors: dict[str, Tensor]
+    ) -> Iterator[npt.NDArray[np.uint8]]:
+        """Yields rank 0's windows to be filled, and passes each on when it is full."""
+        state = expect(specs, tensors)
+        for [window] in _rounds(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
+            buffer = host_vector(window[2] - window[1], torch.uint8)
+            yield buffer.numpy()
+            number, data = self._calls.held.number(state), {ROOT_RANK: [bytes_of(buffer)]}
+            self._calls.run("write window", number, [window], None, data=data)
+
+    def _read(self, call: Call, state: int, windows: Windows, number: int | None) -> Message:
+        """Returns this rank's window, or with ``number`` keeps it and returns its digest."""
+        data = bytes_of(self._shares[state].read(call, windows))
+        if number is None:
+            return Message(data=[data])
+        self._shares[number] = data
+        return Message(xxhash.xxh3_128_hexdigest(data))
+
+    def _write(self, call: Call, state: int, windows: Windows, number: int | None) -> None:
+        own = call.data if number is None else [self._shares.pop(number)]
+        data = torch.from_numpy(np.frombuffer(own[0] if own else bytearray(), np.uint8))
+        self._shares[state].write(call, windows, data)
+
+
+def _stream_of(calls: Calls, state: Tensor) -> ByteStream:
+    stream: ByteStream = calls.held.shares[calls.held.number(state)]
+    return stream
+
+
+def _header_of(stream: ByteStream) -> bytes:
+    return safetensors_io.header_of([(x.name, x.shape, x.dtype) for x in stream.tensors], {})
+
+
+def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
+    """Yields the windows that travel at the same time. Rank i has lane i."""
+    starts = iter(range(0, num_bytes, window_bytes))
+    while some := list(itertools.islice(starts, num_lanes)):
+        yield [(lane, at, min(at + window_bytes, num_bytes)) for lane, at in enumerate(some)]
+
+
+class _OutgoingWindows(OutgoingState):
+    """The ranks keep their copies until the end, because the digest takes a pass of its own."""
+
+    def __init__(self, calls: Calls, state: Tensor) -> None:
+        stream = _stream_of(calls, state)
+        self._calls, self._state = calls, [state]
+        self._header, self._data_bytes = _header_of(stream), stream.starts[-1]
+        self.num_bytes = len(self._header) + self._data_bytes
+
+    def slices(self) -> Iterator[memoryview]:
+        yield from iter_chunks(self._header)
+        for windows in _rounds(self._data_bytes, 1, WINDOW_BYTES):
+            for state in list(self._state):
+                replies = self._calls.run(
+                    "read window", self._calls.held.number(state), windows, None
+                )
+                yield from iter_chunks(replies[ROOT_RANK].data[0])
+
+    def take_chunks(self) -> Iterator[bytes]:
+        return map(bytes, self.slices())
+
+    def discard(self) -> None:
+        self._state.clear()
+
+
+class _OutgoingLanes:
+    def __init__(
+        self, calls: Calls, carrier: IslandCarrier, state: Tensor, count: int, shards: Sequence[str]
+    ) -> None:
+        stream = _stream_of(calls, state)
+        self._calls, self._carrier, self._state = calls, carrier, [state]
+        self._header = _header_of(stream)
+        self.lanes = pb.Lanes(
+            key=secrets.token_bytes(16),
+            count=count,
+            header_bytes=len(self._header),
+            data_bytes=stream.starts[-1],
+            window_bytes=WINDOW_BYTES,
+            shard_addresses=shards,
+        )
+        num_windows = -(-stream.starts[-1] // WINDOW_BYTES)
+        self.num_bytes = len(self._header) + _DIGEST_BYTES * num_windows + len(_END)
+
+    async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
+        return types_pb2.Encoding(codec=INNER_STATE_CODEC, payload_bytes=self.num_bytes)
+
+    async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
+        for chunk in iter_chunks(self._header):
+            yield bytes(chunk)
+        lanes, held = self.lanes, self._calls.held
+        for windows in _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes):
+            data = held.new_token()
+            replies = await runtime.offload(partial(self._read, windows, data))
+            yield b"".join(bytes.fromhex(replies[rank].value) for rank, _, _ in windows)
+            await self._carrier.transfer("send window", to_text(lanes), windows, value=data)
+        yield _END
+
+    def _read(self, windows: Windows, data: Tensor) -> list[Message]:
+        number = self._calls.held.number
+        for state in list(self._state):
+            return self._calls.run("read window", number(state), windows, number(data))
+        raise asyncio.CancelledError  # The donation was given up while this waited for a thread.
+
+    def discard(self) -> None:
+        self._state.clear()
+
+
+class _IncomingLanes:
+    def __init__(
+        self, calls: Calls, carrier: IslandCarrier, lanes: pb.Lanes, max_bytes: int, expect: Expect
+    ) -> None:
+        if not (
+            0 < lanes.count <= calls.world_size and 0 < lanes.window_bytes <= _MAX_WINDOW_BYTES
+        ):
+            raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
+        self.num_bytes = lanes.header_bytes + lanes.data_bytes
+        if self.num_bytes > max_bytes:
+            raise oversized(self.num_bytes, max_bytes)
+        self._calls, self._carrier, self._lanes, self._expect = calls, carrier, lanes, expect
+        self._rounds = _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes)
+        self._windows = next(self._rounds, None)
+        self._unread = bytearray()
+        self._tensors = DisposableState()
+        self._state: Tensor | None = None
+
+    async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
+        self._unread += data
+        if self._state is None and (header := self._read(self._lanes.header_bytes)) is not None:
+            try:
+                specs = safetensors_io.specs_of(header, self._lanes.data_bytes)
+            except ValueError as error:
+                raise not_safetensors(self.num_bytes, error) from None
+            self._state = await runtime.offload(partial(self._expect, specs, self._tensors))
+        while self._state is not None and (windows := self._windows):
+            if (digests := self._read(_DIGEST_BYTES * len(windows))) is None:
+                return
+            received = self._calls.held.new_token()
+            arguments = to_text(self._lanes), windows, digests.hex()
+            await self._carrier.transfer("receive window", *arguments, value=received)
+            await runtime.offload(partial(self._write, self._state, windows, received))
+            self._windows = next(self._rounds, None)
+
+    def _read(self, num_bytes: int) -> bytes | None:
+        if len(self._unread) < num_bytes:
+            return None
+        data, self._unread = self._unread[:num_bytes], self._unread[num_bytes:]
+        return bytes(data)
+
+    def _write(self, state: Tensor, windows: Windows, received: Tensor) -> None:
+        number = self._calls.held.number
+        self._calls.run("write window", number(state), windows, number(received))
+
+    def finish(self) -> DisposableState:
+        if self._state is None or self._windows or self._unread != _END:
+            raise DilocoError(Reason.TRUNCATED, "the inner state ends before its last window")
+        return self._tensors

@@ -1,0 +1,59 @@
+"""Presents a list of model parts, such as one rank's pipeline stages, as one module."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torch import nn
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.parameters import plain_name, without_ddp
+
+Model = nn.Module | Sequence[nn.Module]
+"""A model, or parts of one whose tensors have the names that they have in the whole model."""
+
+
+def parts_of(model: Model) -> list[nn.Module]:
+    """Returns the parts of a model, with their wrappers. An ``nn.Module`` is one part."""
+    return [model] if isinstance(model, nn.Module) else list(model)
+
+
+def module_of(model: Model) -> nn.Module:
+    """Returns one module for a model, without DDP's wrappers.
+
+    Raises:
+        UsageError: ``LAYOUT_IMPOSSIBLE`` if there is no part, or two parameters have one name.
+    """
+    parts = [without_ddp(part) for part in parts_of(model)]
+    return parts[0] if len(parts) == 1 else _Parts(parts)
+
+
+class _Parts(nn.Module):
+    """Unlike ``nn.ModuleList``, it adds no prefix to the names within its parts."""
+
+    def __init__(self, parts: Sequence[nn.Module]) -> None:
+        super().__init__()
+        self.parts = nn.ModuleList(parts)
+        if not parts:
+            raise UsageError(Reason.LAYOUT_IMPOSSIBLE, "the list of model parts is empty")
+        found: dict[str, nn.Parameter] = {}
+        for name, parameter in self.named_parameters(remove_duplicate=False):
+            if found.setdefault(plain_name(name), parameter) is not parameter:
+                raise UsageError(
+                    Reason.LAYOUT_IMPOSSIBLE,
+                    f"two model parts have a parameter {plain_name(name)!r}; give each parameter "
+                    "the name that it has in the whole model",
+                    tensor=plain_name(name),
+                )
+
+    def named_modules(
+        self, memo: set[nn.Module] | None = None, prefix: str = "", remove_duplicate: bool = True
+    ) -> Iterator[tuple[str, nn.Module]]:
+        memo = set() if memo is None else memo
+        for part in self.parts:
+            yield from part.named_modules(memo, prefix, remove_duplicate)
+
+    def state_dict(self, *arguments: Any, **options: Any) -> dict[str, Any]:  # type: ignore[override] # noqa: ANN401
+        states = (part.state_dict(*arguments, **options) for part in self.parts)
+        return {name: value for state in states for name, value in state.items()}

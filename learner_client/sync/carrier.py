@@ -1,0 +1,188 @@
+"""Carries a learner's fragments between its model, its published copies and the wire."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import torch
+
+from decoupled_diloco import memory
+from decoupled_diloco.codecs import Payload
+from decoupled_diloco.kernels import Floats, Term
+from decoupled_diloco.layout import Fragment
+from decoupled_diloco.rpc.range_updates import RangeUpdate
+from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.versions import Version, copy_digest
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.captures import PushWork
+from learner_client.model.parameters import Parameters
+from learner_client.model.tensors import bytes_of, floats_of
+from learner_client.state.grants import Grant
+from learner_client.sync.push_messages import Body, encode, encode_for, outer_gradient, ranges_at
+from learner_client.sync.routes import Routes
+from learner_client.sync.updates import StagedUpdate, apply_ranges, apply_update
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PushFormat:
+    """How the leader wants a push.
+
+    Attributes:
+        codec: the name of the codec.
+        protocol: the protocol version.
+        shards: the addresses of the shards; none if the leader takes whole fragments.
+        max_parts: the most parts in which one range may arrive.
+        compress: whether a codec with zstd is to use it.
+        feedback_decay: the factor of the last residual, or None without error feedback.
+    """
+
+    codec: str
+    protocol: int
+    shards: Sequence[str] = ()
+    max_parts: int = 0
+    compress: bool = True
+    feedback_decay: float | None = None
+
+
+class Encoded(NamedTuple):
+    """A push that is ready to be sent, and with error feedback its residual."""
+
+    encoding: types_pb2.Encoding
+    body: Body
+    residual: Floats | None = None
+
+
+class Fetched(Protocol):
+    """An announced update that has arrived."""
+
+    @property
+    def num_bytes(self) -> int:
+        """Its size on the wire."""
+
+    def apply(self, result: Version, held: torch.Tensor | None) -> torch.Tensor:
+        """Returns the resulting published copy. It blocks, and raises as `apply_update`."""
+
+
+class Carrier:
+    """The carrier of one process, whose published copies are fp32 vectors on the CPU.
+
+    An island has a subclass that spreads them over its ranks. Methods that are not coroutines
+    compute for long, so they are not for the event loop.
+
+    Attributes:
+        is_divided: whether the tensors and arrays that it returns merely stand for their values.
+        fetches_parts: whether it wants updates announced, even by a leader without shards.
+    """
+
+    is_divided = fetches_parts = False
+
+    def __init__(self, parameters: Parameters) -> None:
+        self._parameters = parameters
+
+    async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
+        """Begins a session with the leader at an address. ``caller`` names the incarnation."""
+
+    async def aclose(self) -> None:
+        """Ends the last session."""
+
+    def read(self, fragment: Fragment) -> torch.Tensor:
+        """Returns the model's values as a published copy. The model must not be training."""
+        vector = host_vector(fragment.num_elements)
+        self._parameters.read_fragment(fragment, vector)
+        return vector
+
+    def digest(self, _fragment: Fragment, vector: torch.Tensor) -> bytes:
+        """Returns the `copy_digest` of a published copy."""
+        return copy_digest(bytes_of(vector))
+
+    def encode_seed(self, fragment: Fragment, vector: torch.Tensor, wanted: PushFormat) -> Encoded:
+        """Encodes a published copy."""
+        return Encoded(*encode_for(wanted.shards, fragment, Values(vector, wanted).encode))
+
+    def encode_push(
+        self, fragment: Fragment, work: PushWork, owed: Floats | None, wanted: PushFormat
+    ) -> Encoded:
+        """Encodes an outer gradient. ``owed`` is the last residual, which it may overwrite."""
+        base = self._parameters.local_view_of(fragment, work.base)
+        if work.capture.wait is not None:
+            work.capture.wait()
+        gradient = OuterGradient(base, work.capture.vector, owed, wanted)
+        return Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
+
+    async def fetch(
+        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+    ) -> Fetched | None:
+        """Fetches an announced update; see `Routes.fetch`."""
+        ranges = await routes.fetch(header, request, ranges_at(fragment, header.shard_addresses))
+        return None if ranges is None else _FetchedRanges(fragment.index, ranges)
+
+    def apply(
+        self, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+    ) -> torch.Tensor:
+        """See `apply_update`."""
+        return apply_update(update, held)
+
+
+def carrier_of(parameters: Parameters) -> Carrier:
+    """Returns the carrier that parameters bring with them, or else that of one process."""
+    carrier = getattr(parameters, "carrier", None)
+    return carrier if isinstance(carrier, Carrier) else Carrier(parameters)
+
+
+def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
+    """Returns a request that only names an incarnation of a learner."""
+    return pb.WatchRequest(watcher_id=learner_id, incarnation=incarnation_to(grant.incarnation))
+
+
+class Values(NamedTuple):
+    """A published copy, or a range of one, that is sent as it is."""
+
+    vector: torch.Tensor
+    wanted: PushFormat
+
+    def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
+        """Encodes whole slabs of it."""
+        codec, protocol = self.wanted.codec, self.wanted.protocol
+        return encode(floats_of(self.vector)[part], codec, protocol, compress=compress)
+
+
+class OuterGradient:
+    """``base - local``, plus the last residual. All are fp32 [n] on the CPU.
+
+    Attributes:
+        residual: receives the codec's error; None without error feedback.
+    """
+
+    def __init__(
+        self, base: torch.Tensor, local: torch.Tensor, owed: Floats | None, wanted: PushFormat
+    ) -> None:
+        self._base, self._local, self._owed, self._wanted = base, local, owed, wanted
+        self.residual = owed  # Writing over it saves a quarter of the encoding's time.
+        if owed is None and wanted.feedback_decay is not None:
+            self.residual = memory.empty(len(base), np.float32)
+
+    def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
+        """Encodes whole slabs of it. It uses zstd only if the format allows that too."""
+        owed, wanted = self._owed, self._wanted
+        compress = compress and wanted.compress
+        own = None if owed is None else Term(owed[part], wanted.feedback_decay or 0.0)
+        vector = outer_gradient(self._base[part], self._local[part], own)
+        residual = None if self.residual is None else self.residual[part]
+        return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
+
+
+class _FetchedRanges(NamedTuple):
+    fragment: int
+    ranges: Sequence[RangeUpdate]
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(x.num_bytes for x in self.ranges)
+
+    def apply(self, result: Version, held: torch.Tensor | None) -> torch.Tensor:
+        return apply_ranges(self.fragment, result, self.ranges, held)
