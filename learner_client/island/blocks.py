@@ -43,14 +43,14 @@ class Block(NamedTuple):
 
     Attributes:
         name: the holder's name for the tensor.
-        index: the index into its local tensor.
+        region: the index into its local tensor.
         shape: the shape.
         strides: the strides in the range, in elements.
         offset: the position of the first element in the range.
     """
 
     name: str
-    index: tuple[slice, ...]
+    region: tuple[slice, ...]
     shape: tuple[int, ...]
     strides: tuple[int, ...]
     offset: int

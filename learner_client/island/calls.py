@@ -153,7 +153,8 @@ class Calls:
         self._start(partial(self._collect_into, replies, number, sent, keep))
         try:
             own = await self.transfers[name](*arguments)
-            return [own, *(x.value for x in _results(await asyncio.wrap_future(replies)))]
+            others = await asyncio.wrap_future(replies)
+            return [own, *(x.value for x in _results(others))]
         finally:
             if not replies.done():
                 with contextlib.suppress(DilocoError), self._watching():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 import torch.distributed as dist
 from torch import nn
@@ -40,7 +40,7 @@ def find_batches(
         UsageError: ``CONFIG_INVALID`` if the ranks' values do not fit together.
     """
     own = ranks.on_each(lambda: _inferred(parts) if given is None else [*map(int, given), None])
-    rows = ranks.share(own)
+    rows: list[Any] = ranks.share(own)
     seen: dict[tuple[int, str], int] = {}
     places = []
     for index, count, holding in rows:

@@ -69,7 +69,7 @@ class FragmentExchange:
         with self._calls.in_order():
             staged = self._shares.pop(number)
             flat = staged if side is None else side.to_device(staged)
-            with self._own.overwriting(fragment, [(x.name, x.index) for x in all_of(writes)]):
+            with self._own.overwriting(fragment, [(x.name, x.region) for x in all_of(writes)]):
                 transfers.unpack(writes, self._own.weights, flat)
 
     # -- in jobs ---------------------------------------------------------------------------

@@ -27,7 +27,7 @@ class IslandFrozen:
     ) -> None:
         self._calls, self._model, self._own = calls, model, own.frozen
         is_spread = {name: isinstance(x, DTensor) for name, x in own.frozen.items()}
-        rows = ranks.share([is_spread, own.shares_frozen])
+        rows = ranks.share((is_spread, own.shares_frozen))
         self._is_shared = all(is_shared for names, is_shared in rows if names)
         holders: dict[str, list[tuple[int, str]]] = {}
         spread: dict[str, None] = {}

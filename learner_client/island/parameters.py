@@ -34,7 +34,9 @@ def reshard(parts: Sequence[nn.Module]) -> list[FSDPModule]:
     After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would ignore
     anything written into the shards.
     """
-    modules = [x for part in parts for x in part.modules() if isinstance(x, FSDPModule)]
+    modules: list[FSDPModule] = [
+        x for part in parts for x in part.modules() if isinstance(x, FSDPModule)
+    ]
     for module in modules:
         module.reshard()
     return modules

@@ -97,7 +97,7 @@ class Shares:
         self, call: Call, rows: Sequence[Sequence[Any]], base: int | None, number: int
     ) -> Message:
         """Applies changes whose scales and codes rank 0 has sent, as `relayed` lists them."""
-        data, changes = map(memoryview, call.data), []
+        data, changes = (memoryview(x) for x in call.data), []
         for rank, start, stop, is_full, formats in rows:
             if rank == self._calls.rank:
                 vectors = [

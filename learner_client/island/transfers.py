@@ -28,14 +28,14 @@ def size_of(blocks: Blocks) -> int:
 def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
     """Copies blocks of the local tensors into a flat vector, and returns that."""
     own = all_of(blocks)
-    copy_all(zip(_cut(flat, own), (local(x.name)[x.index] for x in own), strict=True))
+    copy_all(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
     return flat
 
 
 def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
     """Undoes `pack`."""
     own = all_of(blocks)
-    copy_all(zip((local(x.name)[x.index] for x in own), _cut(flat, own), strict=True))
+    copy_all(zip((local(x.name)[x.region] for x in own), _cut(flat, own), strict=True))
 
 
 def gather(call: Call, rank: int, routing: Routing, flat: Tensor) -> Tensor:

@@ -79,8 +79,9 @@ class StateCopier:
 
     def outgoing(self, copied: InnerCopy, donate: synchronizer_pb2.Donate) -> Outgoing:
         """Returns the payload of a copy. Not for the event loop."""
-        if isinstance(self._inner_state, DividedState):
-            return self._inner_state.outgoing(copied.state, donate)
+        inner: object = self._inner_state
+        if isinstance(inner, DividedState):
+            return inner.outgoing(copied.state, donate)
         return OutgoingState(copied.state)
 
     def ask(self, known: tuple[int, ...]) -> CopyRequest:

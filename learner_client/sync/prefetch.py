@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.transport.tasks import cancel
@@ -17,10 +17,58 @@ from learner_client.transport.tasks import cancel
 T = TypeVar("T")
 Responses = AsyncGenerator[pb.WatchResponse, None]
 
+_END: Final = object()
+
 
 def is_announcement(header: pb.UpdateHeader) -> bool:
     """Whether no chunks follow a header, because the watcher fetches the update."""
     return bool(header.shard_addresses or header.max_parts)
+
+
+async def without_outdated(responses: Responses) -> Responses:
+    """Yields a stream's messages, but of the waiting announcements only each fragment's newest.
+
+    Announcements are so small that flow control never holds them back. A learner that is slower
+    than the rounds would otherwise fall ever further behind, and ask for versions that are gone.
+    The stream's error is raised after the last message.
+    """
+    waiting: dict[
+        object, pb.WatchResponse
+    ] = {}  # A newer announcement keeps the older one's place.
+    changed = asyncio.Condition()
+
+    async def read() -> None:
+        async with aclosing(responses):
+            async for response in responses:
+                async with changed:
+                    key: object = response.header.fragment
+                    if not is_announcement(response.header):
+                        key = None
+                        await changed.wait_for(lambda: not waiting)
+                    waiting[key] = response
+                    changed.notify_all()
+
+    async def read_to_end() -> None:
+        try:
+            await read()
+        finally:
+            async with changed:
+                waiting[_END] = pb.WatchResponse()
+                changed.notify_all()
+
+    reading = asyncio.create_task(read_to_end())
+    try:
+        while True:
+            async with changed:
+                await changed.wait_for(lambda: waiting)
+                response = waiting.pop(key := next(iter(waiting)))
+                changed.notify_all()
+            if key is _END:
+                break
+            yield response
+        await reading
+    finally:
+        await cancel(reading)
 
 
 class Prefetcher(Generic[T]):

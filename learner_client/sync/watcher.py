@@ -21,7 +21,7 @@ from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.carrier import Fetched
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.prefetch import Prefetcher, is_announcement
+from learner_client.sync.prefetch import Prefetcher, is_announcement, without_outdated
 from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager
 
 _LOG = logging.getLogger("learner_client")
@@ -127,7 +127,7 @@ class Watcher:
         fetches = Prefetcher(partial(self._fetch_ranges, request, layout))
         stream = link.routes.watch(request, stager.largest_bytes)
         if grant.shard_addresses or (link.carrier.fetches_parts and grant.max_parts):
-            stream = fetches.read_ahead(stream)
+            stream = fetches.read_ahead(without_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
                 link.exchange.connected()

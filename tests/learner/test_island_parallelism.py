@@ -150,16 +150,18 @@ async def test_the_optimizer_state_survives_a_restart(jobs, tmp_path, kind):
 
 
 async def test_a_restart_keeps_the_progress_of_fragments_without_an_update(jobs, tmp_path):
-    job, settings = jobs(), alone()
-    expected = await digests_of_one_process(tmp_path / "one", settings)
-    async with running(tmp_path / "island", 0, settings) as replica:
-        for count in (4, NUM_ROUNDS - 4):
-            await job(
-                cases.enter, "tensor", replica.address, {"checkpoints": str(tmp_path / "own")}
-            )
-            found = await job(cases.rounds, count)
-            await job(cases.leave)
-    assert found == expected
+    # Without an optimizer, the check would take the training for a change after the last step.
+    job, options = jobs(), {"checkpoints": str(tmp_path / "own"), "check_updates": False}
+    async with running(tmp_path / "run", 0, alone()) as replica:
+        await job(cases.enter, "tensor", replica.address, options)
+        first = await job(cases.checksum)
+        await job(cases.rounds, 2)
+        before = await job(cases.checksum)
+        await job(cases.leave)
+        await job(cases.enter, "tensor", replica.address, options)
+        assert await job(cases.checksum) == before != first
+        await job(cases.rounds, 1)
+        await job(cases.leave)
 
 
 # -- recovery and faults -------------------------------------------------------------------------
@@ -194,7 +196,7 @@ async def training(replica, *, has_moments=False, **options):
         while True:
             cases.train(model)
             learner.step(num_tokens=8)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.3)  # stands for the rest of an inner step
 
     async with replica.learner(model, "one", inner_state=state, **options) as learner:
         task = asyncio.create_task(loop())

@@ -9,7 +9,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.sync.prefetch import Prefetcher
+from learner_client.sync.prefetch import Prefetcher, without_outdated
 
 pytestmark = pytest.mark.asyncio
 
@@ -60,3 +60,22 @@ async def test_closing_the_stream_cancels_the_fetch_in_flight():
         await settle()
         assert len(asyncio.all_tasks() - before) == 2
     assert asyncio.all_tasks() == before
+
+
+async def test_a_slow_learner_gets_only_the_newest_of_the_waiting_announcements():
+    async def rounds():
+        for step in range(1, 9):
+            header = pb.UpdateHeader(fragment=step % 3, max_parts=1, result={"global_step": step})
+            yield pb.WatchResponse(header=header)
+        yield pb.WatchResponse(caught_up={})
+        raise DilocoError(Reason.UNAVAILABLE, "the stream broke")
+
+    steps = []
+
+    async def consume():
+        async for response in without_outdated(rounds()):
+            steps.append(response.header.result.global_step)  # noqa: PERF401 - kept after the error
+
+    with pytest.raises(DilocoError) as caught:
+        await consume()
+    assert (steps, caught.value.reason) == ([7, 8, 6, 0], Reason.UNAVAILABLE)

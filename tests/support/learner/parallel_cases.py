@@ -26,6 +26,7 @@ from learner_client import Island, ModuleParameters, OptimizerState
 from learner_client.island import transfers
 from learner_client.island.boxes import box_of
 from learner_client.island.lane import Lane
+from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parts import module_of
 from learner_client.model.tensors import bytes_of, local_tensor
 from learner_client.sync.routes import Routes
@@ -150,6 +151,10 @@ def traffic(name: str) -> int:
     return now.bytes[name]
 
 
+def checksum() -> list[str]:
+    return [digest_of_weights(local_tensor(x)).hex() for x in module_of(now.model).parameters()]
+
+
 def held_elements() -> int:
     """The size of this rank's share of the published copies."""
     held = now.island._calls.held
@@ -240,6 +245,7 @@ def follow(stop_file: str) -> str:
         while not any(island._ranks.share(os.path.exists(stop_file))):
             island.step(num_tokens=8)
             _check_versions(model, whole)
+            time.sleep(0.05)  # stands for an inner step
     except DilocoError as error:
         raise SystemExit(
             error.reason
@@ -250,6 +256,9 @@ def follow(stop_file: str) -> str:
 def _check_versions(model: nn.Module, whole: dict) -> None:
     """Compares the ranks' weights, which must not be tied across ranks, with the digests."""
     island = now.island
+    if getattr(now, "checked", None) == island.status.versions:
+        return
+    now.checked = island.status.versions
     with contextlib.suppress(RuntimeError):  # A rank is gone, which the next step raises.
         for name, x in module_of(now.model).named_parameters():
             whole[name].data = x.full_tensor() if hasattr(x, "full_tensor") else x.data

@@ -1,0 +1,143 @@
+"""Blocks travel between any boxes and any ranges. Threads stand for the ranks."""
+
+from __future__ import annotations
+
+import itertools
+import queue
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from math import prod
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.versions import SLAB
+from learner_client.island import transfers
+from learner_client.island.blocks import Holder, Run, Vector, placement_of
+from learner_client.island.calls import Call
+from learner_client.island.data_parallel import summed
+from learner_client.island.parts import parts_of
+
+RANKS = range(4)
+
+
+def cuts(draw, size, count):
+    inner = draw(st.lists(st.integers(0, size), min_size=count - 1, max_size=count - 1))
+    return list(itertools.pairwise([0, *sorted(inner), size]))
+
+
+@st.composite
+def tensors(draw):
+    """A shape, a piece of it, and each rank's box or None. Boxes may be empty or repeated."""
+    shape = draw(st.lists(st.integers(1, 5), max_size=3))
+    counts = draw(
+        st.permutations(draw(st.sampled_from([(1, 1, 1), (2, 1, 1), (2, 2, 1), (3, 1, 1)])))
+    )
+    grid = list(itertools.product(*(cuts(draw, *x) for x in zip(shape, counts, strict=False))))
+    others = [draw(st.sampled_from([None, *grid])) for _ in RANKS[len(grid) :]]
+    piece = [(0, size) for size in shape]
+    if shape:
+        dim = draw(st.integers(0, len(shape) - 1))
+        start = draw(st.integers(0, shape[dim] - 1))
+        piece[dim] = start, draw(st.integers(start + 1, shape[dim]))
+    return shape, tuple(piece), draw(st.permutations(grid + others))
+
+
+def on_ranks(work):
+    """Runs ``work(call, rank)`` on all ranks, and returns the results and the elements sent."""
+    mail, sent = {x: queue.SimpleQueue() for x in itertools.permutations(RANKS, 2)}, []
+
+    def run(rank):
+        def exchange(sends, receives):
+            for other, tensor in sends.items():
+                sent.append(tensor.numel())
+                mail[rank, other].put(tensor.clone())
+            for other, tensor in receives.items():
+                tensor.copy_(mail[other, rank].get(timeout=20).view(tensor.shape))
+
+        return work(Call((), exchange), rank)
+
+    with ThreadPoolExecutor(len(RANKS)) as pool:
+        results = list(pool.map(run, RANKS))
+    assert all(x.empty() for x in mail.values())
+    return results, sum(sent)
+
+
+def cut(tensor, box):
+    return tensor[tuple(slice(*x) for x in box)]
+
+
+@given(st.lists(tensors(), min_size=1, max_size=3), st.data())
+def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
+    runs, pieces, local = [], [], defaultdict(dict)
+    for number, (shape, piece, boxes) in enumerate(drawn):
+        whole = 1000 * number + 1 + torch.arange(prod(shape), dtype=torch.float32).view(shape)
+        held = [
+            (Holder(rank, f"{number}@{rank}"), x) for rank, x in enumerate(boxes) if x is not None
+        ]
+        runs.append(Run(piece, placement_of(held)))
+        pieces.append(cut(whole, piece).flatten())
+        changed = whole.clone()
+        cut(changed, piece).neg_()
+        for (rank, name), box in held:
+            local[rank][name] = cut(whole, box).clone(), cut(changed, box)
+    expected = torch.cat(pieces)
+    owners = data.draw(st.permutations(RANKS))
+    ranges = dict(zip(owners, cuts(data.draw, len(expected), len(RANKS)), strict=True))
+
+    def there_and_back(call, rank):
+        routing, own = Vector(runs).routing(rank, ranges), lambda name: local[rank][name][0]
+        flat = transfers.pack(routing.reads, own, torch.empty(transfers.size_of(routing.reads)))
+        vector = transfers.gather(call, rank, routing, flat)
+        transfers.unpack(routing.writes, own, transfers.spread(call, rank, routing, -vector))
+        return vector
+
+    vectors, _ = on_ranks(there_and_back)
+    assert torch.equal(torch.cat([vectors[rank] for rank in owners]), expected)
+    assert all(torch.equal(*pair) for each in local.values() for pair in each.values())
+
+
+def test_replicas_send_nothing_for_a_push():
+    box, weights = ((0, 5), (0, 7)), torch.randn(5, 7)
+    vector = Vector([Run(box, placement_of((Holder(rank, "w"), box) for rank in RANKS))])
+
+    def push(call, rank):
+        routing = vector.routing(rank, {x: (9 * x, min(9 * x + 9, 35)) for x in RANKS})
+        flat = transfers.pack(routing.reads, lambda _: weights, torch.empty(routing.size))
+        return transfers.gather(call, rank, routing, flat)
+
+    ranges, num_sent = on_ranks(push)
+    assert torch.equal(torch.cat(ranges), weights.flatten())
+    assert num_sent == 0
+
+
+@given(st.integers(0, 9), st.integers(1, 40 * SLAB), st.integers(1, 9), st.integers(0, 5))
+def test_parts_are_whole_slabs_that_cover_a_fragment_once(fragment, size, num_ranks, num_shards):
+    parts = parts_of(fragment, size, num_ranks, num_shards)
+    assert [x.span.start for x in parts] + [size] == [0] + [x.span.stop for x in parts]
+    assert all(x.span.start % SLAB == 0 < x.span.num_elements for x in parts)
+    for _, group in itertools.groupby(parts, lambda x: x.span.shard):
+        each = list(group)
+        assert [(x.number, x.siblings) for x in each] == [(i, len(each)) for i in range(len(each))]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [(10, 1.0, 2), (10, 1.0, 2), (30, 3.0, 6), (30, 3.0, 6)],
+        [(10, 1.0, 2), (0, 9.0, 0), (30, 3.0, 6), (0, 9.0, 0)],
+        [(10, None, 2), (0, 1.0, 2), (30, None, 6), (30, 3.0, 6)],
+    ],
+    ids=["all ranks count", "one rank counts", "the last stage has the loss"],
+)
+def test_each_batch_counts_once(steps):
+    assert summed(steps, [[0, 1], [2, 3]]) == (40, 2.5, 8)
+
+
+def test_samples_are_counted_on_all_ranks_or_on_none():
+    with pytest.raises(UsageError) as caught:
+        summed([(1, None, 1), (1, None, None)], [[0], [1]])
+    assert caught.value.reason is Reason.CONFIG_INVALID
