@@ -90,11 +90,16 @@ class Calls:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stopped = asyncio.Event()
         self._running: dict[int, asyncio.Task[None]] = {}
-        self._listener = None if ranks.is_root else self._start(self._listen)
+        self._listener: threading.Thread | None = None
         # The process aborts if gloo wakes a thread while the interpreter shuts down.
         atexit.register(self.close)
 
     # -- on every rank ---------------------------------------------------------------------
+
+    def serve(self) -> None:
+        """Starts to answer rank 0. Call it once all jobs and transfers are registered."""
+        if self.rank != ROOT_RANK:
+            self._listener = self._start(self._listen)
 
     @contextlib.contextmanager
     def in_order(self) -> Iterator[None]:

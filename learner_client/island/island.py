@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from torch import nn
 import contextlib
 import logging
 import os
@@ -13,6 +12,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -26,9 +26,9 @@ from learner_client.island.calls import Calls
 from learner_client.island.checkpoints import IslandState
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
-from learner_client.island.data_parallel import find_batches, summed
+from learner_client.island.data_parallel import Batches, find_batches, summed
 from learner_client.island.inner_state import IslandInnerState
-from learner_client.island.parameters import IslandParameters, reshard
+from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.learner import Learner
 from learner_client.model.checks import check_not_capturing
@@ -135,7 +135,7 @@ class Island(Batching):
         self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
         self._uses_grpc = options.get("mode") != "local"
         module = ranks.on_each(lambda: module_of(model))
-        self._place_ranks(model, data_parallel)
+        given = data_parallel and find_batches(ranks, (), data_parallel)
         self._hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
         defaults = read_environment(options.get("environ", os.environ))
         copies = optimizer_options(inner_state, self._hooks, weight_copies)
@@ -148,27 +148,27 @@ class Island(Batching):
                 module,
                 embedding_names=embedding_names,
                 tied_weights=tied_weights,
-                batches=None if data_parallel is None else self._batches,
+                batches=given,
                 search=search_of(defaults, options),
                 frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
                 check_updates=check_updates,
                 **copies,
             )
+            self._place_ranks(given or find_batches(ranks, parts_of(model), None))
             if (local := inner_state or self._hooks.inner_state) is not None:
                 own = module, local, stateful, self._position, copies["weight_copies"]
                 self._training = IslandState(ranks, *own)
                 options["inner_state"] = IslandInnerState(
                     ranks, self._calls, self._parameters, local
                 )
+            self._calls.serve()
             options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
             options |= {"learner_id": learner_id, "stateful": self._training or stateful}
             self._create_learner(parts_of(model)[0], copies.get("optimizers", ()), options)
             on_failure.pop_all()
 
-    def _place_ranks(self, model: Model, given: tuple[int, int] | None) -> None:
-        ranks = self._ranks
-        reshard(parts_of(model))
-        self._batches = batches = find_batches(ranks, parts_of(model), given)
+    def _place_ranks(self, batches: Batches) -> None:
+        ranks, self._batches = self._ranks, batches
         self._rank = next(index for index, each in enumerate(batches) if ranks.rank in each)
         self.rank, self.world_size = ranks.rank, ranks.world_size
         self.data_parallel = self._rank, len(batches)

@@ -28,20 +28,6 @@ from learner_client.model.saved_forms import describe_names
 from learner_client.model.side_stream import MAX_STAGED
 
 
-def reshard(parts: Sequence[nn.Module]) -> list[FSDPModule]:
-    """Makes the shards a model's parameters again, and returns its FSDP2 modules.
-
-    After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would ignore
-    anything written into the shards.
-    """
-    modules: list[FSDPModule] = [
-        x for part in parts for x in part.modules() if isinstance(x, FSDPModule)
-    ]
-    for module in modules:
-        module.reshard()
-    return modules
-
-
 class IslandParameters:
     """Presents the ranks' shards to rank 0's learner as one whole model.
 
@@ -84,7 +70,8 @@ class IslandParameters:
     ) -> None:
         self._ranks, self._calls, self._held = ranks, calls, calls.held
         self.buffers = IslandBuffers(ranks, model)
-        self._fsdp = reshard([model])
+        self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
+        self.settle()
         self._planned: set[int] = set()
         self._planning = threading.Lock()
         self._staged: dict[int, tuple[Tensor, Tensor]] = {}
@@ -110,7 +97,9 @@ class IslandParameters:
         ranks.orders |= {"copy": self._exchange.copy, "write": self._exchange.write}
 
     def settle(self) -> None:
-        """Does as `reshard`. Every rank calls it before rank 0 works."""
+        """Reshards the model. Every rank calls it before rank 0 works."""
+        # After a forward pass without a backward pass, FSDP2 keeps its gathered copies and would
+        # ignore anything written into the shards.
         for module in self._fsdp:
             module.reshard()
 

@@ -13,7 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters
 from tests.support.learner import island_cases as cases
-from tests.support.learner.island_ranks import Job
+from tests.support.learner.island_ranks import Job, forget_groups
 from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
@@ -33,9 +33,13 @@ def jobs():
 
 @pytest.fixture
 def job(jobs, tmp_path):
-    if not jobs or not jobs[-1].is_usable:
+    if jobs and not jobs[-1].is_usable:
+        jobs.pop().close()
+    if not jobs:
         jobs.append(Job(cases.__name__, tmp_path))
-    return jobs[-1]
+    yield jobs[-1]
+    if jobs[-1].is_usable:
+        jobs[-1].run(forget_groups)
 
 
 @contextlib.contextmanager

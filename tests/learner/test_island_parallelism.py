@@ -12,7 +12,7 @@ import pytest
 
 from learner_client import OptimizerState
 from tests.support.learner import parallel_cases as cases
-from tests.support.learner.island_ranks import Job
+from tests.support.learner.island_ranks import Job, forget_groups
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import running, settings_for
 
@@ -34,6 +34,7 @@ def jobs(tmp_path_factory):
         if number not in started:
             started[number] = Job(cases.__name__, tmp_path_factory.mktemp("ranks"))
         run = started[number].run
+        run(forget_groups)
         return lambda *arguments: asyncio.ensure_future(asyncio.to_thread(run, *arguments))
 
     yield job
@@ -134,7 +135,7 @@ async def test_ranks_that_share_a_batch_count_once(jobs, tmp_path):
     [
         ("stages with the same names", ["LAYOUT_MISMATCH", "0.weight"]),
         ("parts with the same names", ["LAYOUT_IMPOSSIBLE", "0.weight"]),
-        ("a missing layer", ["CONFIG_INVALID", ""]),
+        ("a missing layer", ["LAYOUT_MISMATCH", "1.bias"]),
         ("an unknown tie", ["CONFIG_INVALID", ""]),
         ("a missing batch", ["CONFIG_INVALID", ""]),
     ],

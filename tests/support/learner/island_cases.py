@@ -259,6 +259,7 @@ def side_of(model, optimizer, ranks, **options):
     calls = patches.enter_context(contextlib.closing(Calls(ranks)))
     parameters = IslandParameters(ranks, calls, module_of(model), **options)
     state = IslandInnerState(ranks, calls, parameters, OptimizerState(model, optimizer))
+    calls.serve()
     return SimpleNamespace(
         model=model, optimizer=optimizer, ranks=ranks, parameters=parameters, state=state
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import json
 import os
@@ -15,7 +16,10 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from learner_client.island.ranks import Ranks
+
 WORLD_SIZE = 4
+_groups = []
 
 
 class Job:
@@ -56,9 +60,23 @@ class Job:
             line.close()
 
 
+def forget_groups() -> None:
+    """Ends the groups of finished islands, each of which keeps a thread polling."""
+    dist.barrier()
+    while _groups:
+        dist.destroy_process_group(_groups.pop())
+    gc.collect()
+
+
+def _new_group(ranks, make=Ranks.new_group):
+    _groups.append(make(ranks))
+    return _groups[-1]
+
+
 def serve(module, store: str, rank: int, number: int) -> None:
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=WORLD_SIZE)
     warnings.simplefilter("error")
+    Ranks.new_group, module.forget_groups = _new_group, forget_groups
     line = socket.socket(fileno=number).makefile("rw")
     try:
         while request := line.readline():
@@ -75,6 +93,7 @@ def serve(module, store: str, rank: int, number: int) -> None:
 if __name__ == "__main__":
     importlib.import_module("torch._dynamo")  # or every rank does, for its first optimizer
     imported = importlib.import_module(sys.argv[1])
+    gc.freeze()
     for index, descriptor in enumerate(map(int, sys.argv[3:])):
         if os.fork() == 0:
             for later in sys.argv[4 + index :]:
