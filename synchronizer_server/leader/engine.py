@@ -36,6 +36,7 @@ from synchronizer_server.leader.round_work import RoundWork
 from synchronizer_server.leader.sharded_fragments import ShardedFragments
 from synchronizer_server.leader.snapshotting import SnapshotCoordinator
 from synchronizer_server.leader.streams import ReportStream
+from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
@@ -296,18 +297,20 @@ class Engine:
             asyncio.get_running_loop().call_soon(self.stream_ended, stream)
 
     def open_stream(
-        self, learner_id: str, incarnation: Incarnation, *, reports_preparing: bool = True
+        self, learner_id: str, incarnation: Incarnation, support: ReporterSupport
     ) -> ReportStream:
         """Opens or replaces a learner's report stream, and queues the state of the run on it."""
         before = self.streams.pop(learner_id, None)
         if before is not None:
             before.close()
-        stream = ReportStream(learner_id, incarnation)
+        stream = ReportStream(learner_id, incarnation, support)
         self.streams[learner_id] = stream
         state = self.core.state
         self.handle(
             ev.StreamOpened(
-                learner_id=learner_id, incarnation=incarnation, reports_preparing=reports_preparing
+                learner_id=learner_id,
+                incarnation=incarnation,
+                reports_preparing=support.reports_preparing,
             )
         )
         if state.seeded:

@@ -104,7 +104,7 @@ async def _serve(
             if sent and engine.closed and not engine.fragments.is_serving:
                 raise engine.close_error  # or it would wait for the shards for ever
             if not sent and wants_caught_up:
-                wants_caught_up = not request.wants_one_caught_up
+                wants_caught_up = not watcher.support.wants_one_caught_up
                 yield pb.WatchResponse(caught_up=pb.CaughtUp(clock=engine.clock_message()))
         if not sent:
             if not engine.closed:  # or it was closed while this watcher was being served
@@ -131,10 +131,10 @@ class _Watcher:
         self._engine = engine
         self._stripes = stripes
         self._learner_id = learner_id
-        self._support = WatcherSupport.of(request)
+        self.support = WatcherSupport.of(request)
         self._held = held_from(request.held, engine.updates.num_fragments)
         if learner_id is not None:
-            engine.rounds.codecs.record_version(learner_id, is_current=self._support.is_current)
+            engine.rounds.codecs.record_version(learner_id, is_current=self.support.is_current)
 
     def stale_fragments(self) -> list[int]:
         """Returns the fragments that differ at the watcher, least recently updated first."""
@@ -149,18 +149,18 @@ class _Watcher:
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
         engine, name = self._engine, self._learner_id or ""
-        max_parts = engine.fragments.max_parts if self._support.fetches_parts else 0
-        if max_parts or (self._support.fetches_ranges and engine.fragments.addresses):
+        max_parts = engine.fragments.max_parts if self.support.fetches_parts else 0
+        if max_parts or (self.support.fetches_ranges and engine.fragments.addresses):
             yield pb.WatchResponse(header=self._announce(fragment, max_parts))
             return
         await engine.outflow.room(name, _most_bytes(engine, self._learner_id))
-        kind = self._support.digest_kind
+        kind = self.support.digest_kind
         planned = await engine.fragments.updates_for(fragment, self._held.get(fragment), kind)
         with engine.outflow.sending(name, sum(len(update.payload) for update, _ in planned)):
             for update, result in planned:
-                if self._support.protocol not in update.digests:
+                if self.support.protocol not in update.digests:
                     await engine.deps.committer.digest_runner.submit(
-                        partial(update.digest, self._support.protocol)
+                        partial(update.digest, self.support.protocol)
                     )
                 header = self._header(update, result)
                 async for message in self._stripes.send(
@@ -191,7 +191,7 @@ class _Watcher:
 
     def _chunk_bytes(self) -> int:
         carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")
-        return min(carried, self._support.max_chunk_bytes)
+        return min(carried, self.support.max_chunk_bytes)
 
     def _resolved(self, fragment: int) -> Version | None:
         held = self._held.get(fragment)
@@ -204,10 +204,10 @@ class _Watcher:
             base=None if update.base is None else version_to(self._held[update.fragment]),
             result=version_to(result),
             encoding=types_pb2.Encoding(
-                codec=self._support.codec_name(update.codec),
+                codec=self.support.codec_name(update.codec),
                 num_elements=update.num_elements,
                 payload_bytes=len(update.payload),
-                digest=update.digest(self._support.protocol),
+                digest=update.digest(self.support.protocol),
             ),
             clock=self._engine.clock_message(),
         )

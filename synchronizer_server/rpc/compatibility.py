@@ -90,6 +90,26 @@ class ShardSupport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReporterSupport:
+    """The abilities of a learner on its report stream. One of release 0.1.0 has none of them.
+
+    Attributes:
+        reports_preparing: whether it sends `PushPreparing` between a pull and its push.
+        reads_pull_schedule: whether it accepts a schedule as part of a pull.
+    """
+
+    reports_preparing: bool
+    reads_pull_schedule: bool
+
+    @classmethod
+    def of(cls, hello: synchronizer_pb2.ReportHello) -> Self:
+        """Decodes a hello."""
+        return cls(
+            reports_preparing=hello.reports_preparing, reads_pull_schedule=hello.reads_pull_schedule
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WatcherSupport:
     """The abilities of a learner or an observer that receives updates.
 
@@ -99,6 +119,7 @@ class WatcherSupport:
         digest_kind: the digest by which it verifies a published copy.
         fetches_ranges: whether it can fetch updates from shards.
         fetches_parts: whether it is an island that fetches them in parts, also from the leader.
+        wants_one_caught_up: whether it needs only the first `CaughtUp`.
         max_chunk_bytes: the largest chunk that both sides accept.
     """
 
@@ -107,6 +128,7 @@ class WatcherSupport:
     digest_kind: DigestKind
     fetches_ranges: bool
     fetches_parts: bool
+    wants_one_caught_up: bool
     max_chunk_bytes: int
 
     @classmethod
@@ -119,6 +141,7 @@ class WatcherSupport:
             digest_kind=DigestKind.XXH3 if is_current else DigestKind.SHA256,
             fetches_ranges=is_current and request.fetches_ranges,
             fetches_parts=is_current and request.fetches_parts,
+            wants_one_caught_up=request.wants_one_caught_up,
             max_chunk_bytes=agreed_chunk_bytes(request.max_chunk_bytes),
         )
 

@@ -14,6 +14,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
+from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line
 
 
@@ -29,10 +30,7 @@ async def report(
     incarnation = incarnation_from(hello.incarnation)
     require_current(engine, hello.learner_id, incarnation)
     with engine.limits.hold("report", hello.learner_id):
-        stream = engine.open_stream(
-            hello.learner_id, incarnation, reports_preparing=hello.reports_preparing
-        )
-        stream.reads_pull_schedule = hello.reads_pull_schedule
+        stream = engine.open_stream(hello.learner_id, incarnation, ReporterSupport.of(hello))
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         if hello.HasField("usual_loss"):
             engine.health.losses.inherit(hello.learner_id, hello.usual_loss)

@@ -12,6 +12,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core import events as ev
 from synchronizer_server.leader.streams import ReportStream
+from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import (
     ACCEPTED,
@@ -278,8 +279,8 @@ async def test_unsent_schedules_are_coalesced_and_keep_their_order(reads_pull_sc
     def pull(**fields):
         return pb.ReportResponse(pull=pb.Pull(global_step=3, **fields))
 
-    stream, stop = ReportStream("a", None), pb.ReportResponse(stop=pb.Stop())
-    stream.reads_pull_schedule = reads_pull_schedule
+    support = ReporterSupport.of(pb.ReportHello(reads_pull_schedule=reads_pull_schedule))
+    stream, stop = ReportStream("a", None, support), pb.ReportResponse(stop=pb.Stop())
     for message in (schedule(1), schedule(2), pull(), schedule(3), stop, schedule(4)):
         stream.send(message)
     stream.close()
