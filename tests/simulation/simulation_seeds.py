@@ -5,7 +5,7 @@ from __future__ import annotations
 from diloco_fleet.simulation.run import run_seed
 
 NUM_SEEDS = 2000
-NUM_BLOCKS = 20
+NUM_BLOCKS = 40
 
 
 def check_block(block: int) -> None:

@@ -130,6 +130,7 @@ async def test_internal_error_is_found_with_its_cause(
 
 
 @pytest.mark.asyncio
+@pytest.mark.release
 async def test_unauthorized_change_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -145,6 +146,7 @@ async def test_unauthorized_change_is_found(
 
 
 @pytest.mark.asyncio
+@pytest.mark.release
 async def test_learner_admitted_without_a_join_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

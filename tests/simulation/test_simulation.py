@@ -14,7 +14,7 @@ from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block
 from tests.support.outer_optimizers import outer_settings
 
 
-def test_no_invariant_is_broken_in_the_first_hundred_seeds() -> None:
+def test_no_invariant_is_broken_in_the_first_fifty_seeds() -> None:
     check_block(0)
 
 
@@ -38,15 +38,21 @@ def test_the_command_repeats_a_seed_exactly_in_another_process(has_shards: bool)
     assert result.stderr == ""
 
 
-def test_a_fleet_without_faults_loses_nothing_and_has_one_term() -> None:
-    seeds = [seed for seed in range(200) if profile_of(seed) is Profile.CALM]
+@pytest.mark.parametrize(
+    "drawn", [range(50), pytest.param(range(50, 200), marks=pytest.mark.release)], ids=str
+)
+def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> None:
+    seeds = [seed for seed in drawn if profile_of(seed) is Profile.CALM]
     assert seeds
     for outcome in map(run_seed, seeds):
         assert (outcome.num_terms, outcome.rounds_lost) == (1, 0)
         assert outcome.participation >= 0.7
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "heloco", "isoloco", "cgad"])
+@pytest.mark.parametrize(
+    "optimizer",
+    ["isoloco", "cgad", *(pytest.param(x, marks=pytest.mark.release) for x in ("sgd", "heloco"))],
+)
 def test_other_outer_optimizers_hold_across_failovers(optimizer: str) -> None:
     outcomes = [run_seed(seed, **outer_settings(optimizer)) for seed in range(8)]
     assert sum(outcome.num_terms - 1 for outcome in outcomes) >= 3

@@ -7,7 +7,9 @@ import pytest
 from diloco_fleet.simulation.faults import WRITES, around
 from tests.simulation.simulation_scenarios import FOREVER_S, SCENARIOS, directed_fleet
 
-every_seed = pytest.mark.parametrize("seed", range(3))
+every_seed = pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in (1, 2))]
+)
 
 
 def on_next_election(fleet, action):
