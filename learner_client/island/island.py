@@ -131,6 +131,7 @@ class Island(Batching):
                 "optimizer, and further objects as stateful",
             )
         self._ranks = ranks = Ranks(rank_timeout_s)
+        self.rank, self.world_size = ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
         self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
         self._uses_grpc = options.get("mode") != "local"
@@ -170,7 +171,6 @@ class Island(Batching):
     def _place_ranks(self, batches: Batches) -> None:
         ranks, self._batches = self._ranks, batches
         self._rank = next(index for index, each in enumerate(batches) if ranks.rank in each)
-        self.rank, self.world_size = ranks.rank, ranks.world_size
         self.data_parallel = self._rank, len(batches)
         self.data = IslandData(ranks, batches, lambda: self._root_learner.data)
 
