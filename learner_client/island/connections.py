@@ -39,7 +39,7 @@ _CHECK_AFTER_S: Final = 1.0
 
 def search_of(defaults: ScriptSettings, options: Mapping[str, Any]) -> Search | None:
     """Returns how a rank connects, given the options of the learner; None if only rank 0 can."""
-    if options.get("mode") == "local" or options.get("transport") or options.get("connect"):
+    if options.get("mode") == "local" or options.get("transport"):
         return None
 
     def search(address: str) -> LeaderSearch:
@@ -48,7 +48,8 @@ def search_of(defaults: ScriptSettings, options: Mapping[str, Any]) -> Search | 
         count = (
             defaults.connections if options.get("connections") is None else options["connections"]
         )
-        return search_for(address, name="", security=security, connections=count)
+        connect = options.get("connect")
+        return search_for(address, name="", security=security, connect=connect, connections=count)
 
     return search
 

@@ -84,8 +84,9 @@ class Island(Batching):
         stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
         rank_timeout_s: seconds to wait for another rank.
-        **options: other ``Learner`` arguments, except ``training_state``. All ranks use
-            ``security`` and ``connections``. Only rank 0 uses the rest, so callbacks run there.
+        **options: other ``Learner`` arguments, except ``training_state``. All ranks connect with
+            ``security``, ``connections`` and ``connect``. Only rank 0 uses the others, so
+            callbacks run only there.
 
     Attributes:
         rank: this process's rank. Only rank 0 joins and reports.
@@ -124,12 +125,7 @@ class Island(Batching):
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         super().__init__()
-        if options.get("training_state"):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "training_state describes a single process; leave it out, and pass the island its "
-                "optimizer, and further objects as stateful",
-            )
+        _check_options(options)
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank, self.world_size = ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
@@ -431,6 +427,15 @@ class Island(Batching):
     def _root_learner(self) -> Learner:
         assert self._learner is not None, "on rank 0"
         return self._learner
+
+
+def _check_options(options: Mapping[str, Any]) -> None:
+    if options.get("training_state"):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "training_state describes a single process; leave it out, and pass the island its "
+            "optimizer, and further objects as stateful",
+        )
 
 
 def _state_of(learner: Learner) -> dict[str, Any]:

@@ -161,8 +161,7 @@ async def assemble(
         max_parts=resources.max_parts,
         uploads=resources.uploads,
     )
-    if resources.tape is not None:
-        deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
+    deps.tape = resources.tape and TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
     await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
     _start(engine, store, loaded)

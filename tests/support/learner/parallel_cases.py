@@ -164,16 +164,21 @@ def held_elements() -> int:
 
 
 def rounds(count: int) -> list:
+    return rounds_of(now.island, now.model, count)
+
+
+def rounds_of(island, model, count: int) -> list:
     """Takes one step per round, and returns the digests of the fragments."""
-    island, give_up = now.island, time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + PATIENCE_S
     for _ in range(count):
         global_step, answers = island.global_step + 1, island.status.pushes.get("ACCEPTED", 0)
-        train(now.model)
+        train(model)
         island.step(num_tokens=8)
         assert island.wait_synced(PATIENCE_S, global_step=global_step)
         # Error feedback is kept when a push is answered, which may follow the update.
         while island.status.pushes.get("ACCEPTED", 0) == answers:
             assert time.monotonic() < give_up
+            time.sleep(0.005)
             island.wait_synced(0)
     return [x.digest.hex() for _, x in sorted(island.status.versions.items())]
 
