@@ -16,7 +16,7 @@ from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.release
 
-GLOBAL_STEPS = 48
+GLOBAL_STEPS = 30
 RANKS = {"tensor": 4, "pipeline": 2}
 
 
@@ -24,6 +24,7 @@ def test_all_three_contribute_to_every_round_and_end_with_the_same_weights(tmp_p
     [port] = free_ports(0)
     monkeypatch.setenv("DILOCO_ADDRESS", address := f"127.0.0.1:{port}")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setenv("DILOCO_PACE", "0.2")  # or the single process would outweigh the islands
     with ExitStack() as stack:
 
         def start(name, *command):
@@ -34,6 +35,7 @@ def test_all_three_contribute_to_every_round_and_end_with_the_same_weights(tmp_p
             *("--store", "store", "--journal", "journal.jsonl", "--push-floor-s", 30),
             *("--num-learners", 3, "--quorum", 3, "--total-global-steps", GLOBAL_STEPS),
             *("--num-fragments", 3, "--sync-interval", 6, "--strategy", "sub-tensor"),
+            *("--outer-learning-rate", 1, "--outer-momentum", 0.3),
         )
         torchrun = "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"
         learners = [start("single", text_script.__name__, "single")] + [

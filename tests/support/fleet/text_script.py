@@ -104,7 +104,7 @@ def main(kind: str) -> None:
     if kind != "single":
         dist.init_process_group("gloo")
     step = {"single": plain_step, "tensor": tensor_parallel, "pipeline": pipeline}[kind](model)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, foreach=False)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, foreach=False)
     ties = {"tied_weights": [("embed.weight", "head.weight")]} if kind == "pipeline" else {}
     with (Learner if kind == "single" else Island)(model, learner_id=kind, **ties) as learner:
         index, count = learner.rank_shard
