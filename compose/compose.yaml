@@ -94,6 +94,7 @@ x-learner: &learner
     DILOCO_STEP_TIMEOUT_S: ${DILOCO_STEP_TIMEOUT_S:-3600}
     DILOCO_FAIL_IF_ENDED_EARLY: ${DILOCO_FAIL_IF_ENDED_EARLY:-false}
     DILOCO_CHECK_BATCHES: ${DILOCO_CHECK_BATCHES:-true}
+    DILOCO_MERGED_BUFFERS: ${DILOCO_MERGED_BUFFERS:-}
     DILOCO_STOP_TIMEOUT_S: ${DILOCO_STOP_TIMEOUT_S:-50}
     # The user's image has no account for this user, and PyTorch asks for its name.
     USER: diloco

@@ -18,7 +18,6 @@ class ScriptSettings(ClientSettings):
     address: str = setting("", "host:port of the synchronizer, or several separated by commas")
     recover: str = choice("params", "params, peer or checkpoint; peer if checkpoints is set")
     frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
-    merged_buffers: tuple[str, ...] = setting((), "names or patterns of buffers: see Learner")
 
     def frozen_mode(self, learner_id: str | None) -> str | None:
         """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.

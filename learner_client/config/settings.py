@@ -85,6 +85,9 @@ class ClientSettings(SecuritySettings):
     check_batches: bool = setting(
         True, "hook the model's inputs, so that the leader can warn of equal or replayed batches"
     )
+    merged_buffers: tuple[str, ...] = setting(
+        (), "names or patterns of the model's buffers that are averaged over the learners"
+    )
 
     @property
     def is_page_open(self) -> bool:

@@ -106,6 +106,7 @@ class Trainer:
             address=settings.address,
             learner_id=settings.learner_id,
             run_id=settings.run_id or self._setup.run.run_id,
+            merged_buffers=settings.merged_buffers,
             inner_state=self._inner_state,
             recover=settings.recover,
             checkpoints=settings.checkpoints or in_run,
