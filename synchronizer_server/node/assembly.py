@@ -163,9 +163,7 @@ async def assemble(
     )
     deps.tape = resources.tape and TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
-    await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
-    _start(engine, store, loaded)
-    await _load_snapshots_and_buffers(engine, resources)
+    await _open_term(engine, resources, loaded, restored)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
@@ -277,8 +275,14 @@ def _begin_term(
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
 
-async def _load_snapshots_and_buffers(engine: Engine, resources: Resources) -> None:
-    engine.snapshots.start(await resources.store_runner.submit(resources.store.snapshots))
+async def _open_term(
+    engine: Engine, resources: Resources, loaded: Loaded | None, restored: Restored | None
+) -> None:
+    """Begins the term in the store, and hands the store's content to the engine."""
+    store, runner = resources.store, resources.store_runner
+    await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
+    _start(engine, store, loaded)
+    engine.snapshots.start(await runner.submit(store.snapshots))
     await engine.buffers.load()
 
 
