@@ -169,7 +169,7 @@ async def test_a_restart_keeps_the_progress_of_fragments_without_an_update(jobs,
 
 
 def two_of(num_learners, **changes):
-    fast = {"push_floor_s": 1.0, "push_timeout_s": 4.0, "startup_wait_s": 0.0}
+    fast = {"push_floor_s": 1.0, "push_timeout_s": 4.0, "startup_wait_s": 0.0, "sync_interval": 6}
     return settings_for(
         num_learners=num_learners, quorum=1, strategy="sub-tensor", **fast | changes
     )

@@ -21,14 +21,13 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.values.versions import copy_digest
-from learner_client import Island, ModuleParameters, OptimizerState
+from learner_client import Island, OptimizerState
 from learner_client.island import transfers
 from learner_client.island.boxes import box_of
 from learner_client.island.lane import Lane
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parts import module_of
-from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.model.tensors import local_tensor
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
 
@@ -244,12 +243,13 @@ def strike(rank: int, point: str, action: str) -> int:
 
 def follow(stop_file: str) -> str:
     """Steps without training until a file exists. After every step, each fragment is a version."""
-    island, model = now.island, plain_model(now.dtype)
-    whole = dict(model.named_parameters(remove_duplicate=False))
+    island, checked = now.island, {}
     try:
         while not any(island._ranks.share(os.path.exists(stop_file))):
             island.step(num_tokens=8)
-            _check_versions(model, whole)
+            if checked != (checked := island.status.versions):
+                digests = island._ranks.on_root(_digests_of_model)
+                assert digests == [x.digest.hex() for _, x in sorted(checked.items())]
             time.sleep(0.05)  # stands for an inner step
     except DilocoError as error:
         raise SystemExit(
@@ -258,22 +258,9 @@ def follow(stop_file: str) -> str:
     return "stopped"
 
 
-def _check_versions(model: nn.Module, whole: dict) -> None:
-    """Compares the ranks' weights, which must not be tied across ranks, with the digests."""
-    island = now.island
-    if getattr(now, "checked", None) == island.status.versions:
-        return
-    now.checked = island.status.versions
-    with contextlib.suppress(RuntimeError):  # A rank is gone, which the next step raises.
-        for name, x in module_of(now.model).named_parameters():
-            whole[name].data = x.full_tensor() if hasattr(x, "full_tensor") else x.data
-        if island._learner is not None:
-            for fragment in island._learner._exchange.layout.fragments:
-                vector = torch.empty(fragment.num_elements)
-                ModuleParameters(model).read_fragment(fragment, vector)
-                assert (
-                    copy_digest(bytes_of(vector)) == island.status.versions[fragment.index].digest
-                )
+def _digests_of_model() -> list[str]:
+    carrier, layout = now.island._parameters.carrier, now.island._learner._exchange.layout
+    return [carrier.digest(x, carrier.read(x)).hex() for x in layout.fragments]
 
 
 def enter_or_exit(*arguments) -> list:
