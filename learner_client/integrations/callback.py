@@ -110,8 +110,7 @@ class LearnerCallback:
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if is_sharded or _has_several_ranks():
-            if data_parallel is not None and data_parallel[1] != dist.get_world_size():
-                options.setdefault("data_parallel", data_parallel)
+            options.setdefault("data_parallel", data_parallel)
             learner = Island(model, **options)
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.

@@ -18,6 +18,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_utils import has_length
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.position import continuing
@@ -134,9 +135,8 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             )
         # The Trainer has summed over all ranks, also over those that share a batch. An island sums
         # again over its data-parallel ranks, so only the first passes the tokens.
-        (index, count), num_learners = self.learner.rank_shard, self.learner.settings.num_learners
-        num_copies = args.world_size * num_learners // count
-        num_tokens = (self._tokens_seen - before) // num_copies if index < num_learners else 0
+        index, count = self.learner.data_parallel if isinstance(self.learner, Island) else (0, 1)
+        num_tokens = 0 if index else (self._tokens_seen - before) * count // args.world_size
         if self._step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
