@@ -6,11 +6,12 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from diloco_fleet.run_files import RunFiles
-from tests.support.fleet.view import FleetView
+from tests.support.fleet.view import FleetView, pids_naming
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -38,6 +39,16 @@ class Launched(FleetView):
 
     def ended(self) -> str:
         return "" if self._launcher.poll() is None else "diloco run has ended"
+
+    def pids(self) -> set[int]:
+        """The learners do not name the run directory, but work in its parent."""
+        return set(pids_naming(str(self.files.root.parent)))
+
+    def wait_for_global_step(self, number: int) -> None:
+        """Waits as long as the test may take, because these trainers start slowly."""
+        while self.global_step() < number:
+            assert not self.ended()
+            time.sleep(0.05)
 
     def restarts(self) -> dict[str, int]:
         return {x.name: x.restarts for x in self.state().processes if x.restarts}

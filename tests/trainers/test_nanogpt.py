@@ -21,7 +21,7 @@ def test_no_batch_is_drawn_twice_and_the_fleet_has_no_warning(tmp_path):
     fleet = Launched(tmp_path)
     command = ["python", "-c", RECORDING, EXAMPLES / "nanogpt.py", EXAMPLES.parent / "LICENSE"]
     with fleet.running("--learners=2", "--quorum=2", "--global-steps=300", "--", *command) as run:
-        fleet.wait_until(lambda: fleet.global_step() >= 100, "the fleet trains")
+        fleet.wait_for_global_step(100)
         fleet.kill("learner-1")
         assert run.wait(250) == 0
     assert (fleet.restarts(), fleet.warnings()) == ({"learner-1": 1}, set())

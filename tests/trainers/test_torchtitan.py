@@ -84,10 +84,10 @@ def test_two_islands_train_through_a_kill_and_a_resume_and_export_every_tensor(f
     with fleet.running(
         *flags.split(), "--num-fragments=4", "--sync-interval=4", "--", *command
     ) as run:
-        fleet.wait_until(lambda: saved_steps(outputs[1]) and fleet.global_step() >= 12, "a save")
+        fleet.wait_for_global_step(14)
+        assert saved_steps(outputs[1])
         fleet.kill("learner-1")
-        killed_at = fleet.global_step()
-        fleet.wait_until(lambda: fleet.global_step() >= killed_at + 6, "the island is back")
+        fleet.wait_for_global_step(fleet.global_step() + 6)  # The quorum needs both islands.
         assert fleet.restarts() == {"learner-1": 1}
         run.send_signal(signal.SIGINT)
         run.wait(200)

@@ -57,7 +57,7 @@ def test_learners_train_on_disjoint_data_and_the_exported_adapter_gives_their_lo
     flags = f"--learners 2 --quorum 2 --global-steps {GLOBAL_STEPS} --integration trl"
     flags += " --num-fragments 4 --sync-interval 4"
     with fleet.running(*flags.split(), "--", "python", "-c", RECORDING, SCRIPT) as run:
-        fleet.wait_until(lambda: fleet.global_step() >= 8, "the fleet trains")
+        fleet.wait_for_global_step(8)
         fleet.kill("learner-1")
         assert run.wait(600) == 0
     assert fleet.global_step() == GLOBAL_STEPS
