@@ -64,6 +64,7 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     Raises:
         UsageError: CONFIG_INVALID if the command cannot be started, CONFIG_CONFLICT if it ends
             without using the library that ``settings.integration`` names.
+        DilocoError: ENDED_EARLY with ``fail_if_ended_early``.
     """
     journal = settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
     attempt = Attempt(None, journal)
@@ -99,6 +100,8 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
             f"the command ended without training with {settings.integration}, so it never joined "
             "the run; name the library that it uses, and let it keep the inherited PYTHONPATH",
         )
+    if result == EXIT_OK and settings.fail_if_ended_early:
+        attempt.progress().check_not_early()
     if result == EXIT_USAGE:
         why = failure.error or f"code {code}"
         logger.error("the command failed, and a restart cannot help: %s", why)

@@ -176,3 +176,19 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
 def test_the_evaluator_refuses_a_bad_upload_target_at_its_start(start, target):
     address = f"127.0.0.1:{free_ports(0)[0]}"
     assert start("learner_client", "evaluate", address=address, upload_to=target).wait(60) == 64
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("is_failure", "code"), [(True, 64), (False, 0)])
+def test_an_early_end_is_a_failure_on_request(start, capfd, tmp_path, is_failure, code):
+    joined = '{"kind": "joined", "global_step": 3, "total_global_steps": 100}'
+    process = start(
+        "learner_client",
+        "train",
+        command=shlex.join(["sh", "-c", f"echo '{joined}' >> $DILOCO_JOURNAL"]),
+        learner_id="a",
+        journal=tmp_path / "a.jsonl",
+        fail_if_ended_early=is_failure,
+    )
+    assert process.wait(60) == code
+    assert ("ENDED_EARLY" in capfd.readouterr().err) == is_failure
