@@ -44,7 +44,6 @@ from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.core.strict_json import canonical_json
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import LocalStandbyFragments, StandbyFragments
 from synchronizer_server.replication.messages import (
@@ -386,7 +385,7 @@ class Follower:
         except DilocoError as error:
             raise malformed(f"a description of the run: {error.message}") from error
         kept = self._store.open_run(description)
-        if canonical_json(kept) != canonical_json(description):
+        if kept != description:
             raise DilocoError(
                 Reason.RUN_MISMATCH,
                 "the store of this standby describes another run; give it an empty directory",

@@ -30,6 +30,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.strict_json import canonical_json, strict_json
 from synchronizer_server.rpc.compatibility import comparable_settings, settings_as_text
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import settings_for
 
 TENSOR_NAMES: Final = ("published", "residual", "momentum")
@@ -90,7 +91,7 @@ def run_message(
     """
     run = pb.ReplicateRun(
         claim=claim.to_proto(),
-        description_json="" if description is None else canonical_json(description),
+        description_json="" if description is None else _description_json(description),
         settings_json=canonical_json(
             settings_as_text(settings_for(description, settings), protocol)
         ),
@@ -196,6 +197,10 @@ def check_num_shards(of_leader: int, of_standby: int) -> None:
         )
 
 
+_description_json = remembering_last(canonical_json)
+
+
+@remembering_last
 def description_from(text: str) -> RunDescription | None:
     """Reads the description of a run; None where it is not known yet.
 

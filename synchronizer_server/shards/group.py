@@ -49,6 +49,7 @@ from synchronizer_server.shards.transfer import (
     responses_of,
 )
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.remembering import remembering_last
 
 RETRY_S: Final = 0.25
 """Seconds between two attempts to connect."""
@@ -56,6 +57,7 @@ RETRY_S: Final = 0.25
 LOST: Final = frozenset({Reason.STORE_LOST, Reason.STORE_CORRUPT, Reason.RUN_MISMATCH})
 """Failures of a shard that waiting does not cure."""
 
+_layout_json = remembering_last(json.dumps)
 _DESCRIPTION_CHARS: Final = MAX_MESSAGE_BYTES - (1 << 16)
 _TIMEOUT_SHARE: Final = 0.6
 """The timeout of a shard, as a share of the leader lease's. A standby cannot acknowledge a round
@@ -276,7 +278,7 @@ class Group:
         if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
             return
         self._layout = layout
-        *parts, last = _parts_of(json.dumps({"layout": description["layout"]}))
+        *parts, last = _parts_of(_layout_json({"layout": description["layout"]}))
         runs = [pb.ShardRun(description_json=part, is_continued=True) for part in parts]
         run = pb.ShardRun(
             description_json=last,

@@ -29,6 +29,7 @@ from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, receive_files, responses_of
+from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
@@ -38,6 +39,8 @@ BEATS_PER_TIMEOUT: Final = 4
 _MIN_TIMEOUT_S: Final = 0.01
 _DESCRIPTION_S: Final = 5.0
 """Longest wait of a push for the description of the run."""
+
+_description_from = remembering_last(json.loads)
 
 
 class Shard:
@@ -281,7 +284,7 @@ class Session:
         def open_run() -> tuple[Layout, RunSettings]:
             try:
                 settings = _settings_from(run.settings_json)
-                layout = layout_from(json.loads(description), settings)
+                layout = layout_from(_description_from(description), settings)
             except (ValueError, TypeError, AttributeError) as error:
                 raise malformed(f"the description of the run cannot be read: {error}") from None
             shard.store.open_run(settings.run_id, layout.fingerprint)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_run
 from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.remembering import remembering_last
 
-_decoded = lru_cache(maxsize=1)(decode_run)
-"""Decoding 100,000 tensors takes a second, and a failover reads the description several times."""
+_decoded = remembering_last(decode_run)
 
 
 def read_run(paths: StorePaths, run_id: str) -> RunDescription | None:

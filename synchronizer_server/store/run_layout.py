@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.layout import AUTO, Layout, layout_in
+from decoupled_diloco.layout import AUTO, Layout, Strategy, layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.store_format import described_tensors
 from synchronizer_server.store.base import RunDescription
-
-_newest: list[tuple[object, Layout]] = []
-"""The last layout with its inputs. Building one takes seconds for 100,000 tensors."""
+from synchronizer_server.store.remembering import remembering_last
 
 
 def settings_for(description: RunDescription | None, settings: RunSettings) -> RunSettings:
@@ -30,18 +28,19 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
     """
     kept: Any = (description or {}).get("layout")
     strategy = settings.strategy
-    if strategy == AUTO and isinstance(kept, dict):
-        strategy = kept.get("strategy", AUTO)
-    inputs = kept, strategy, settings.num_fragments, settings.overlap
-    for known, layout in _newest:
-        if known == inputs:
-            return layout
-    layout = _rebuild(kept, settings)
-    _newest[:] = [(inputs, layout)]
-    return layout
+    if strategy == AUTO and isinstance(kept, dict) and kept.get("strategy") in tuple(Strategy):
+        strategy = kept["strategy"]
+    return _rebuild(kept, _Inputs(strategy, settings.num_fragments, settings.overlap))
 
 
-def _rebuild(kept: Any, settings: RunSettings) -> Layout:  # noqa: ANN401 - unchecked JSON
+class _Inputs(NamedTuple):
+    strategy: str
+    num_fragments: int
+    overlap: int
+
+
+@remembering_last
+def _rebuild(kept: Any, settings: _Inputs) -> Layout:  # noqa: ANN401 - unchecked JSON
     try:
         tensors = described_tensors(kept)
         fingerprint = str(kept["fingerprint"])

@@ -1,0 +1,28 @@
+"""Repeats no work on a run's description, which takes seconds for 100,000 tensors.
+
+JSON is encoded and decoded without releasing the GIL. On a slow machine that can break a connection
+to a shard, and the next connection would break in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def remembering_last(function: Callable[P, T]) -> Callable[P, T]:
+    """Keeps the last result, for unhashable arguments too. Callers must change neither."""
+    last: list[tuple[object, T]] = []
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        for known, result in last:
+            if known == (args, kwargs):
+                return result
+        result = function(*args, **kwargs)
+        last[:] = [((args, kwargs), result)]
+        return result
+
+    return call
