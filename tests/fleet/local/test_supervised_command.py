@@ -253,4 +253,6 @@ def test_progress_is_read_across_a_rotation_of_the_journal(tmp_path):
     append({"kind": "step", "local_step": 7})
     move_to_segment(path)
     append({"kind": "step", "local_step": 9}, {"kind": "stop", "finished": True})
-    assert attempt.progress() == AttemptProgress(joined=True, num_steps=3, finished=True)
+    assert attempt.progress() == AttemptProgress(
+        joined=True, num_steps=3, finished=True, has_left=True
+    )
