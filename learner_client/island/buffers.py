@@ -59,16 +59,16 @@ class IslandBuffers(ModuleBuffers):
         sizes = ranks.share(len(payload))
         with reaching_ranks():
             if payload:
-                dist.send(_bytes(payload), ROOT_RANK, ranks.bulk)
+                dist.send(_bytes(payload), ROOT_RANK, ranks.group)
             for rank, num_bytes in enumerate(sizes if ranks.is_root else ()):
                 if num_bytes:
-                    dist.recv(_bytes(received := bytearray(num_bytes)), rank, ranks.bulk)
+                    dist.recv(_bytes(received := bytearray(num_bytes)), rank, ranks.group)
                     copies |= safetensors.torch.load(bytes(received))
         return copies
 
     def _broadcast(self, payload: bytearray) -> None:
         with reaching_ranks():
-            dist.broadcast(_bytes(payload), ROOT_RANK, self._ranks.bulk)
+            dist.broadcast(_bytes(payload), ROOT_RANK, self._ranks.group)
         tensors = safetensors.torch.load(bytes(payload))
         elsewhere = self._owners.keys() - persistent_buffers(self.module).keys()
         super().write({name: x for name, x in tensors.items() if name not in elsewhere})

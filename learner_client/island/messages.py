@@ -74,8 +74,9 @@ class Messenger:
         self, tag: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
     ) -> None:
         """Sends and fills contiguous CPU tensors, by the other rank, all at the same time."""
-        works = [self._group.recv([x], rank, tag) for rank, x in receives.items()]
-        works += [self._group.send([x], rank, tag) for rank, x in sends.items()]
+        # Sends come first, because gloo's own thread spins if data arrives while a send writes.
+        works = [self._group.send([x], rank, tag) for rank, x in sends.items()]
+        works += [self._group.recv([x], rank, tag) for rank, x in receives.items()]
         for work in works:
             work.wait()
 

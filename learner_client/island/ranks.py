@@ -42,7 +42,7 @@ class Ranks:
         rank: this process's rank.
         world_size: number of ranks.
         timeout_s: seconds to wait for another rank.
-        bulk: the group for the tensors of commands.
+        group: carries the commands and their tensors.
         orders: the handler that the other ranks run for each command, by name.
     """
 
@@ -55,7 +55,7 @@ class Ranks:
             )
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.timeout_s = timeout_s
-        self._control, self.bulk = self.new_group(), self.new_group()
+        self.group = self.new_group()
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
         # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
@@ -79,7 +79,7 @@ class Ranks:
     def for_another_thread(self) -> Ranks:
         """Returns ranks whose `share` and `on_each` may run beside these. A collective."""
         other = copy.copy(self)
-        other._control = self.new_group()
+        other.group = self.new_group()
         return other
 
     def share(self, value: T) -> list[T]:
@@ -194,14 +194,14 @@ class Ranks:
     def _broadcast(self, message: list[Any]) -> list[Any]:
         frame = frame_of(message)
         with reaching_ranks():
-            dist.broadcast(tensor_of(frame)[:HEAD_BYTES], ROOT_RANK, self._control)
+            dist.broadcast(tensor_of(frame)[:HEAD_BYTES], ROOT_RANK, self.group)
             if size_of(frame) > HEAD_BYTES:
                 frame = frame.ljust(size_of(frame))
-                dist.broadcast(tensor_of(frame)[HEAD_BYTES:], ROOT_RANK, self._control)
+                dist.broadcast(tensor_of(frame)[HEAD_BYTES:], ROOT_RANK, self.group)
         return list(value_of(frame))
 
     def _all_gather(self, frame: bytearray) -> list[bytearray]:
         frames = [bytearray(len(frame)) for _ in range(self.world_size)]
         with reaching_ranks():
-            dist.all_gather([tensor_of(x) for x in frames], tensor_of(frame), self._control)
+            dist.all_gather([tensor_of(x) for x in frames], tensor_of(frame), self.group)
         return frames
