@@ -83,12 +83,11 @@ class Arrivals:
     """The payloads that a leader or a shard expects.
 
     Args:
-        timeout_s: seconds that a stream may wait for the announcement of its payload.
         stripes: joins the extra connections of a stream.
     """
 
-    def __init__(self, timeout_s: float, stripes: StripedPushes) -> None:
-        self._timeout_s, self._stripes = timeout_s, stripes
+    def __init__(self, stripes: StripedPushes) -> None:
+        self._stripes = stripes
         self._by_key: dict[PushKey, Arrival] = {}
         self._announced = asyncio.Event()
 
@@ -111,14 +110,18 @@ class Arrivals:
             del self._by_key[arrival.key]
 
     async def push(
-        self, key: PushKey, header: pb.PushHeader, requests: AsyncIterator[pb.PushRequest]
+        self,
+        key: PushKey,
+        header: pb.PushHeader,
+        requests: AsyncIterator[pb.PushRequest],
+        limit_s: float,
     ) -> pb.PushResponse:
         """Receives a range or a part. Only the stream of the header learns the push's outcome.
 
         Raises:
-            DilocoError: NOT_ASKED if the leader does not announce it.
+            DilocoError: NOT_ASKED if the leader does not announce it within ``limit_s`` seconds.
         """
-        arrival, part = await self._wait_for(key, header), header.part
+        arrival, part = await self._wait_for(key, header, limit_s), header.part
         transfer = arrival.transfers[part]
         if transfer.answer.done():
             return _ARRIVED
@@ -138,10 +141,10 @@ class Arrivals:
                 arrival.end(error)
         return _ARRIVED if transfer.answer.done() else resumption(transfer)
 
-    async def _wait_for(self, key: PushKey, header: pb.PushHeader) -> Arrival:
+    async def _wait_for(self, key: PushKey, header: pb.PushHeader, limit_s: float) -> Arrival:
         """The header goes to the leader first, where it may also have to wait for staging room."""
         try:
-            async with asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(limit_s):
                 while (arrival := self._by_key.get(key)) is None or not _has_part(arrival, header):
                     await self._announced.wait()
         except TimeoutError:

@@ -55,7 +55,7 @@ class LocalFragments:
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
         self.max_parts = deps.max_parts
-        self.arrivals = Arrivals(deps.settings.push_timeout_s, stripes)
+        self.arrivals = Arrivals(stripes)
 
     @property
     def ranges(self) -> NoReturn:
@@ -95,7 +95,7 @@ class LocalFragments:
         """See `Fragments`."""
         if header.kind != pb.PUSH_KIND_PART or header.shard:
             raise malformed(_NO_SHARDS)
-        return await self.arrivals.push(key, header, requests)
+        return await self.arrivals.push(key, header, requests, self._deps.settings.push_timeout_s)
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""

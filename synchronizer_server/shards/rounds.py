@@ -72,7 +72,7 @@ class Rounds:
         self._merger = Merger(ranges.layout, settings, term, ranges.share)
         self._expected: dict[int, _Expected] = {}
         self._stripes = StripedPushes()
-        self._arrivals = Arrivals(settings.push_timeout_s, self._stripes)
+        self._arrivals = Arrivals(self._stripes)
         self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._squares: dict[int, asyncio.Future[bytes]] = {}
         self._summed: dict[int, int] = {}  # the fragment of each sum, by global step
@@ -122,7 +122,7 @@ class Rounds:
         """
         if header.kind == synchronizer_pb2.PUSH_KIND_STRIPE:
             return await self._stripes.add(key, header, requests, self.settings.push_timeout_s)
-        return await self._arrivals.push(key, header, requests)
+        return await self._arrivals.push(key, header, requests, self.settings.push_timeout_s)
 
     async def _validate(self, expected: _Expected) -> pb.ControlResponse:
         payload = await expected.arrival.take(self._runner)
