@@ -21,6 +21,7 @@ SETTINGS = f"""\
 num_learners = 1
 total_global_steps = 0
 [fleet]
+stop_timeout_s = 120
 command = ["{sys.executable}", "{SCRIPT}", "{NUM_TENSORS}"]
 """
 
