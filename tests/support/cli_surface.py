@@ -21,7 +21,7 @@ SURFACE = {
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
         --skip-data --step-timeout-s --stop-timeout-s
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
-        --inner-optimizer --gpus-per-learner --shards """
+        --inner-optimizer --gpus-per-learner --shards --integration --fail-if-ended-early """
     + CORPUS,
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,
@@ -43,13 +43,13 @@ SURFACE = {
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
-    "--outer-optimizer",
+    "--outer-optimizer --ranks --rank-memory --rank-link --rank-cores --rank-routes",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",
     "replay": """--processes --decisions --until --data --device --preset --batch-size
         --sequence-length --learning-rate --seed""",
-    "export": "--out --dtype --max-shard-size --timeout " + SECURITY,
+    "export": "--out --dtype --max-shard-size --names --timeout " + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
     "report": "",
     "version": "",
