@@ -12,6 +12,7 @@ import atexit
 import contextlib
 import itertools
 import logging
+import os
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -78,7 +79,8 @@ class Calls:
         self.held = Held()
         self.on_close: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.failure: DilocoError | None = None
-        self._messenger = Messenger(ranks.new_group())
+        with _not_preempting():  # gloo's threads inherit it.
+            self._messenger = Messenger(ranks.new_group())
         self._timeout_s = ranks.timeout_s
         self._numbers = itertools.count()
         self._posting = threading.Lock()
@@ -320,7 +322,8 @@ class Calls:
         # calls `close`.
         def run() -> None:
             try:
-                work()
+                with _not_preempting():
+                    work()
             finally:
                 with self._changed:
                     self._threads.discard(thread)
@@ -330,6 +333,25 @@ class Calls:
             self._threads.add(thread)
             thread.start()
         return thread
+
+
+@contextlib.contextmanager
+def _not_preempting() -> Iterator[None]:
+    """Keeps this thread, and those that it starts, from taking a busy core when they wake.
+
+    Their share of the CPU stays the same. A thread that is preempted while it sends holds a lock,
+    on which gloo's own thread spins.
+    """
+    is_changed = False
+    with contextlib.suppress(AttributeError, OSError):  # Only Linux has it, and not every sandbox.
+        if os.sched_getscheduler(0) == os.SCHED_OTHER:
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+            is_changed = True
+    try:
+        yield
+    finally:
+        if is_changed:
+            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
 def _reply_tag(number: int) -> int:
