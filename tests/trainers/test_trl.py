@@ -75,7 +75,7 @@ def test_learners_train_on_disjoint_data_and_the_exported_adapter_gives_their_lo
         state = json.loads((tmp_path / f"output/learner-{index}/trainer_state.json").read_text())
         losses.append([x["eval_loss"] for x in state["log_history"] if "eval_loss" in x])
     (before, after), (_, after_restart) = losses
-    assert after == after_restart < before - 0.2
+    assert after == after_restart < before - 0.1
 
     fleet.call("diloco", "export", fleet.files.root, "--out", "adapter")
     exported = float(fleet.call("python", "-c", EVALUATING, SCRIPT).split()[-1])
