@@ -87,6 +87,11 @@ class Routing(NamedTuple):
     writes: Blocks
     targets: Blocks
 
+    def without(self, rank: int) -> Routing:
+        """Returns it without the blocks that stay on a rank, which both holds and owns them."""
+        blocks = self.reads, self.sources, self.writes, self.targets
+        return Routing(self.size, *({k: x for k, x in y.items() if k != rank} for y in blocks))
+
 
 class Vector:
     """Runs that lie end to end.

@@ -175,10 +175,9 @@ class Calls:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
             number, released = next(self._numbers) % _NUMBERS, self.held.take_released()
             request = number, name, arguments, self._num_orders, released
-            sent = [
-                self._messenger.send(rank, _REQUESTS, Message(request, data.get(rank, ())))
-                for rank in range(1, self.world_size)
-            ]
+            others, send = range(1, self.world_size), self._messenger.send
+            sent = [send([x], _REQUESTS, Message(request, data[x])) for x in others if x in data]
+            sent.append(send((x for x in others if x not in data), _REQUESTS, Message(request)))
         self.held.drop(released)
         return number, sent
 
@@ -240,7 +239,7 @@ class Calls:
 
     def _reply(self, number: int, reply: Message) -> None:
         with contextlib.suppress(DilocoError), self._watching():
-            self._messenger.send(ROOT_RANK, _reply_tag(number), reply).wait()
+            self._messenger.send([ROOT_RANK], _reply_tag(number), reply).wait()
 
     def _run_loop(self) -> None:
         async def serve() -> None:

@@ -29,6 +29,8 @@ _EXACT: Final = ("float32", "float64")
 
 class _Plan(NamedTuple):
     routing: Routing
+    travelling: Routing
+    """The routing without this rank's own blocks. From host memory, those take no detour."""
     is_exact: bool
     """Whether the model holds the fragment's published copy without rounding."""
 
@@ -52,38 +54,48 @@ class FragmentExchange:
 
     def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
         """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
-        reads, side = self._plans[fragment].routing.reads, self._own.side_stream
+        (routing, travelling, _), weights = self._plans[fragment], self._own.weights
         with self._calls.in_order():
             self._calls.held.drop(released)
-            size = transfers.size_of(reads)
-            if side is None:
-                flat = host_vector(size)
-            else:
+            if (side := self._own.side_stream) is not None:
+                size = transfers.size_of(routing.reads)
                 flat = torch.empty(size, dtype=torch.float32, device=side.device)
-            transfers.pack(reads, self._own.weights, flat)
-            self._shares[number] = flat if side is None else side.to_host(flat)
+                self._shares[number] = side.to_host(transfers.pack(routing.reads, weights, flat))
+                return
+            flat, vector = host_vector(transfers.size_of(travelling.reads)), None
+            if own := routing.reads.get(self._rank):
+                vector = transfers.read_into_range(own, weights, host_vector(routing.size))
+            self._shares[number] = transfers.pack(travelling.reads, weights, flat), vector
 
     def write(self, fragment: int, number: int) -> None:
         """Writes the blocks that the job ``spread`` has brought into the model."""
-        writes, side = self._plans[fragment].routing.writes, self._own.side_stream
+        (routing, travelling, _), weights = self._plans[fragment], self._own.weights
+        regions = [(x.name, x.region) for x in all_of(routing.writes)]
         with self._calls.in_order():
             staged = self._shares.pop(number)
-            flat = staged if side is None else side.to_device(staged)
-            with self._own.overwriting(fragment, [(x.name, x.region) for x in all_of(writes)]):
-                transfers.unpack(writes, self._own.weights, flat)
+            if (side := self._own.side_stream) is not None:
+                flat = side.to_device(staged)
+                with self._own.overwriting(fragment, regions):
+                    transfers.unpack(routing.writes, weights, flat)
+                return
+            flat, vector = staged
+            with self._own.overwriting(fragment, regions):
+                transfers.unpack(travelling.writes, weights, flat)
+                transfers.write_from_range(routing.writes.get(self._rank, ()), weights, vector)
 
     # -- in jobs ---------------------------------------------------------------------------
 
     def gather(self, call: Call, fragment: int, number: int) -> Tensor:
         """Returns this rank's range of a copy, fp32 on the CPU."""
-        routing, flat = self._plans[fragment].routing, self._shares[number]
-        if isinstance(copy := flat, HostCopy):
-            copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
+        (routing, travelling, _), copy = self._plans[fragment], self._shares[number]
+        if not isinstance(copy, HostCopy):
+            return transfers.gather(call, self._rank, travelling, *copy)
+        copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
         return transfers.gather(call, self._rank, routing, flat)
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
-        routing, is_exact = self._plans[fragment]
+        routing, _, is_exact = self._plans[fragment]
         if is_exact:
             return vector
         # Only a holder knows whether it has master weights.
@@ -111,14 +123,14 @@ class FragmentExchange:
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
-        self._plans[fragment] = _Plan(routing, is_exact)
+        self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact)
 
     def _spread(self, call: Call, fragment: int, published: int, number: int) -> None:
-        routing = self._plans[fragment].routing
-        flat = transfers.spread(call, self._rank, routing, self._shares[published])
+        (routing, travelling, _), vector = self._plans[fragment], self._shares[published]
         if (side := self._own.side_stream) is None:
-            self._shares[number] = flat
+            self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
             return
+        flat = transfers.spread(call, self._rank, routing, vector)
         self._shares[number] = slabs = side.pinned(flat.numel())
         for pinned, slab in zip(slabs, slabs_of(flat), strict=True):
             pinned.copy_(slab)

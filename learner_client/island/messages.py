@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
@@ -52,20 +52,23 @@ class Messenger:
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
 
-    def send(self, rank: int, tag: int, message: Message) -> Sending:
-        """Starts to send a message. It does not block."""
-        frame = frames.tensor_of(frames.frame_of([message.value, [len(x) for x in message.data]]))
+    def send(self, ranks: Iterable[int], tag: int, message: Message) -> Sending:
+        """Starts to send a message to some ranks. It does not block."""
+        frame = frames.frame_of([message.value, [len(x) for x in message.data]])
         head, rest = frame[: frames.HEAD_BYTES], frame[frames.HEAD_BYTES :]
-        tensors = [x for x in (head, rest, *map(_borrowed, message.data)) if x.numel()]
-        return Sending([self._group.send([x], rank, tag) for x in tensors], (message, tensors))
+        tensors = [frames.tensor_of(x) for x in (head, rest) if x]
+        tensors += [_borrowed(x) for x in message.data if len(x)]
+        works = [self._group.send([x], rank, tag) for rank in ranks for x in tensors]
+        return Sending(works, (message, tensors))
 
     def receive(self, rank: int, tag: int, *, may_wait: bool) -> Message:
         """Blocks until a message is there; for the group's timeout, unless ``may_wait``."""
         frame = bytearray(frames.HEAD_BYTES)
         head = self._group.recv([frames.tensor_of(frame)], rank, tag)
         head.wait(FOREVER if may_wait else timedelta(0))  # 0 is the group's timeout
-        frame = frame.ljust(frames.size_of(frame))
-        self._fill(frames.tensor_of(frame)[frames.HEAD_BYTES :], rank, tag)
+        if frames.size_of(frame) > frames.HEAD_BYTES:
+            frame = frame.ljust(frames.size_of(frame))
+            self._fill(frames.tensor_of(frame)[frames.HEAD_BYTES :], rank, tag)
         value, sizes = frames.value_of(frame)
         data = [self._fill(host_vector(size, torch.uint8), rank, tag) for size in sizes]
         return Message(value, [bytes_of(x) for x in data])
@@ -96,7 +99,5 @@ class Messenger:
 
 def _borrowed(data: Payload) -> Tensor:
     """Returns bytes as a tensor without a copy. torch warns of read-only memory, so that is hid."""
-    if not len(data):
-        return torch.empty(0, device="cpu")
     address = np.frombuffer(data, np.uint8).ctypes.data
     return torch.frombuffer((ctypes.c_uint8 * len(data)).from_address(address), dtype=torch.uint8)

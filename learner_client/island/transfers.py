@@ -38,14 +38,31 @@ def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
     copy_all(zip((local(x.name)[x.region] for x in own), _cut(flat, own), strict=True))
 
 
-def gather(call: Call, rank: int, routing: Routing, flat: Tensor) -> Tensor:
-    """Sends the flat vector of ``routing.reads`` to the owners, and returns this rank's range."""
+def read_into_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> Tensor:
+    """Copies blocks of the local tensors to their places in a range, and returns that."""
+    copy_all((x.within(vector), local(x.name)[x.region]) for x in blocks)
+    return vector
+
+
+def write_from_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> None:
+    """Undoes `read_into_range`."""
+    copy_all((local(x.name)[x.region], x.within(vector)) for x in blocks)
+
+
+def gather(
+    call: Call, rank: int, routing: Routing, flat: Tensor, vector: Tensor | None = None
+) -> Tensor:
+    """Sends the flat vector of ``routing.reads`` to the owners, and returns this rank's range.
+
+    If ``vector`` is given, that is the range, with the blocks that ``routing`` leaves out.
+    """
     sends, sources = _by_rank(flat, routing.reads), routing.sources
     own = sends.pop(rank, None)
     if own is not None and sources.keys() == {rank} and _is_in_order(sources[rank]):
         call.exchange(sends, {})
         return own
-    vector = host_vector(routing.size, flat.dtype)
+    if vector is None:
+        vector = host_vector(routing.size, flat.dtype)
     direct = {k: _span(vector, x) for k, x in sources.items() if k != rank and _is_in_order(x)}
     others = {k: x for k, x in sources.items() if k != rank and k not in direct}
     packed = _by_rank(host_vector(size_of(others), flat.dtype), others)
