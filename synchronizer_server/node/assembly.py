@@ -161,7 +161,8 @@ async def assemble(
         max_parts=resources.max_parts,
         uploads=resources.uploads,
     )
-    deps.tape = resources.tape and TapeSession(resources.tape, deps.core.state, restored, runner)
+    if resources.tape is not None:
+        deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
     await _open_term(engine, resources, loaded, restored)
     if before_serving is not None:
