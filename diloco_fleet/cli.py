@@ -26,7 +26,7 @@ COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
         "rollback": "Undo the last update of one fragment.",
         "promote": "Force a failover when the leader and Redis are both down.",
         "simulate": "Simulate a fleet of any size in virtual time.",
-        "plan": "Compare ways to divide chips into learners, and size the shards.",
+        "plan": "Compare ways to divide chips into learners, and size the shards and ranks.",
         "certs": "Create certificates and tokens for the processes of a fleet.",
         "chaos": "Inject faults into a fleet and check that it recovers.",
         "tape": "Show, verify or summarize the tape (event log) of a run.",

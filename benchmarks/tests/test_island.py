@@ -19,7 +19,7 @@ def test_one_busy_rank_misses_its_goal(key, bound):
             TORCHFT: {1: [[single]], RANKS: [[single] * RANKS]},
         }
     )
-    assert ["missed" in x.row()[-1] for x in goals] == [x == key for x in LABELS]
+    assert [max(x.values) > x.bound for x in goals] == [x == key for x in LABELS]
 
 
 @pytest.mark.release

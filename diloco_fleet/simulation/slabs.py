@@ -11,6 +11,7 @@ from decoupled_diloco.kernels import Floats, backend, bytes_of, vectors
 from decoupled_diloco.kernels.formats import Digests
 from decoupled_diloco.layout import ranges
 from decoupled_diloco.values import versions
+from synchronizer_server.fragments import fetches, staging
 
 T = TypeVar("T")
 
@@ -30,7 +31,7 @@ def small_slabs() -> Iterator[None]:
         return run_hashed(output, work)[0], b"".join(versions.slab_digests(bytes_of(output)))
 
     with contextlib.ExitStack() as stack:
-        for module in (versions, vectors, ranges):
+        for module in (versions, vectors, ranges, fetches, staging):
             stack.enter_context(mock.patch.object(module, "SLAB", SMALL_SLAB))
         stack.enter_context(mock.patch.object(backend, "run_hashed", run_then_hash))
         for cached in (ranges.cut_fragment, vectors._one_unit):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
@@ -193,8 +193,10 @@ class ModuleParameters:
         """See ``Parameters``."""
         return self._tensors
 
-    def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
-        """See ``KnowsModel``."""
+    def frozen_tensors(
+        self, whole: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, tensor: tensor
+    ) -> tuple[FrozenTensor, ...]:
+        """See ``KnowsModel``; ``whole`` gathers a sharded parameter, given with its name."""
         return tuple(
             FrozenTensor(
                 name=name,
@@ -203,7 +205,7 @@ class ModuleParameters:
                 shared=self.shares_frozen and name in self.specs,
             )
             for name, parameter in self.frozen.items()
-            if (digest := digest_of_weights(parameter)) is not None
+            if (digest := digest_of_weights(whole(name, parameter))) is not None
         )
 
     def check_step(self, layout: Layout) -> None:

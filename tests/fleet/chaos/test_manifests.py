@@ -96,7 +96,7 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     fleet.collect(fleet.names())
     read = {command[-1].split(" in ")[1].partition(";")[0] for _, command in fake.executed}
     journal, metrics = "/var/lib/diloco/state/journal.jsonl", "/var/lib/diloco/run/metrics/*.jsonl"
-    assert read == {journal, metrics}
+    assert read == {f"{x}.[0-9]* {x}" for x in (journal, metrics)}, "the rotated files first"
     assert len(fake.executed) == len(fleet.names()) - 1, "of all but Redis"
 
 
