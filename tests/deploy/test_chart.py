@@ -215,7 +215,8 @@ def test_the_chart_and_the_components_run_a_command_alike():
         assert ours[key] == theirs[key]
     differing = environment(ours).keys() ^ environment(theirs).keys()
     assert environment(ours)["DILOCO_CHECKPOINTS"] == environment(theirs)["DILOCO_CHECKPOINTS"]
-    assert differing - STATE_VARIABLES == {"PET_NPROC_PER_NODE", "DATACENTER", "DILOCO_PACE"}
+    for_gpus = {"PET_NPROC_PER_NODE", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH"}
+    assert differing - STATE_VARIABLES == for_gpus | {"DATACENTER", "DILOCO_PACE"}
 
 
 @pytest.mark.parametrize("name", INTEGRATIONS)

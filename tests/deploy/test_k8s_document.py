@@ -59,7 +59,7 @@ def test_learners_of_a_job_share_eight_keys_and_those_of_a_jobset_have_one_each(
 
 def test_an_upgrade_takes_away_the_jobs_that_it_applies() -> None:
     """A Job cannot change: kubectl would refuse the new tag."""
-    steps = DEPLOY[DEPLOY.index("## Upgrades") : DEPLOY.index("**Going back**")]
+    steps = DEPLOY[DEPLOY.index("## Upgrades") : DEPLOY.index("Going back works")]
     [folder] = re.findall(r"(?m)^ *kubectl apply -k k8s/(\S+)$", steps)
     before = steps[: steps.index("kubectl apply -k")]
     for job in of_kind(build(folder), "Job"):

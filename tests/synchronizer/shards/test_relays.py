@@ -82,9 +82,9 @@ async def test_ranges_that_fail_on_both_routes_are_logged_once(tmp_path, monkeyp
 async def test_a_seed_that_overtakes_the_layout_is_not_relayed(tmp_path, monkeypatch):
     describe, wait_for_run, overtaken = Session._describe, Session.wait_for_run, set()
 
-    async def late(session, run):
+    async def late(session, *run):
         await until(lambda: overtaken)
-        await describe(session, run)
+        await describe(session, *run)
 
     async def waiting(session):
         overtaken.add(session)
@@ -110,10 +110,10 @@ async def test_joiner_skips_versions_that_the_shards_have_left_behind(tmp_path, 
     """It must not start training on an incomplete model, nor start its download again."""
     fetch, gate, skipped = Routes.fetch, asyncio.Event(), []
 
-    async def slow(routes, addresses, requests):
+    async def slow(routes, header, *rest):
         await gate.wait()
-        if (ranges := await fetch(routes, addresses, requests)) is None:
-            skipped.append(requests[0][1].range.fragment)
+        if (ranges := await fetch(routes, header, *rest)) is None:
+            skipped.append(header.fragment)
         return ranges
 
     monkeypatch.setattr(Routes, "fetch", slow)

@@ -69,11 +69,11 @@ async def test_move_waits_for_a_shard_that_is_slow_to_open_the_run(tmp_path, mon
     published, describe, write = await resumed(tmp_path, 1, 1), Session._describe, Group.write_state
     is_writing, attempts = asyncio.Event(), []
 
-    async def slow(session, run):
+    async def slow(session, *run):
         if not attempts[1:]:
             await is_writing.wait()
             await asyncio.sleep(0.3)  # long enough for a Write to overtake the description
-        await describe(session, run)
+        await describe(session, *run)
 
     async def counted(group, fragment, *rest):
         attempts.append(fragment)
@@ -148,7 +148,7 @@ async def test_run_is_not_moved_into_the_shards_of_another_with_the_same_id(
 async def test_move_ends_with_the_error_of_a_shard_that_rejects_the_run(tmp_path, monkeypatch):
     published = await resumed(tmp_path, 1, 1)
 
-    async def rejecting(session, run):
+    async def rejecting(session, *run):
         raise DilocoError(Reason.RUN_MISMATCH, "its store holds another model")
 
     with monkeypatch.context() as patch:
