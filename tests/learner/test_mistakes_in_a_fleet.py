@@ -189,6 +189,11 @@ async def test_an_early_end_counts_only_while_the_quorum_is_missing():
             assert warnings_of(fleet) == [("ENDED_EARLY", True)]
 
 
+async def first_step_is_reported(fleet):
+    """Only a report tells the synchronizer that this learner names its reason for leaving."""
+    await until(lambda: fleet.engine.core.state.roster.find("a").local_step == 1)
+
+
 @pytest.mark.parametrize(
     ("end", "is_early"),
     [("returns", True), (0, True), (1, False), (signal.SIGTERM, False), (signal.SIGINT, False)],
@@ -201,6 +206,7 @@ def test_only_a_script_that_ends_by_itself_ends_early(end, is_early, request):
         learner = Learner(make_model(), address=fleet.address, learner_id="a")
         with contextlib.suppress(SystemExit), learner:
             learner.step(num_tokens=1)
+            fleet.wait(first_step_is_reported(fleet))
             if is_signal:
                 signal.raise_signal(end)
             elif end != "returns":
