@@ -86,7 +86,10 @@ def is_requested() -> bool:
 
 
 def stop_signal() -> str:
-    """Returns ``SIGTERM`` or ``SIGINT`` if one came during training, whoever handled it, or ""."""
+    """Returns ``SIGTERM`` or ``SIGINT`` if one came during training, or else an empty string.
+
+    A signal also counts if the script's own handler took it.
+    """
     return _listener.stop_signal()
 
 

@@ -234,8 +234,8 @@ def refused(fleet: ComposeFleet, scenario: str, *, by: tuple[str, ...] = (), **e
 
 
 def test_a_project_that_is_not_there(fleet: ComposeFleet) -> None:
-    said = refused(fleet, "learner-kill", project="nobody-there")
-    assert mentions(said, "TARGET_NOT_FOUND", "nobody-there")
+    said = refused(fleet, "learner-kill", project="missing-project")
+    assert mentions(said, "TARGET_NOT_FOUND", "missing-project")
 
 
 def test_an_engine_that_does_not_run(fleet: ComposeFleet, tmp_path: Path) -> None:
