@@ -9,15 +9,22 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import prod
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from torch import Tensor
 
+from decoupled_diloco.layout import Range
 from learner_client.checkpoint.rank_files import index_within
 from learner_client.island.boxes import Box
+
+_MAX_IMBALANCE: Final = 9 / 8
+"""Ranges whose lengths differ by more keep their owners, who take turns at the longer ones."""
+
+_MAX_COMPARISONS: Final = 20_000
+"""Bounds the search for owners. It gains little where many tensors lie on many ranks."""
 
 
 class Holder(NamedTuple):
@@ -104,6 +111,24 @@ class Vector:
         self._runs = runs
         self.starts = list(itertools.accumulate((volume(x.box) for x in runs), initial=0))
 
+    def with_nearest_owners(self, ranges: tuple[Range, ...]) -> tuple[Range, ...]:
+        """Exchanges ranges among their owners, so that each holds as much of its own as it can.
+
+        A fragment of one tensor that is sharded by rows then hardly travels at all.
+        """
+        sizes, boxes = [x.num_elements for x in ranges], [len(x.placement) for x in self._runs]
+        num_comparisons = sum(boxes) + len(ranges) * max(len(ranges), *boxes)
+        if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_comparisons > _MAX_COMPARISONS:
+            return ranges
+        held = {x: self._count_held(x.start, x.stop) for x in ranges}
+        free, owners = {x.shard for x in ranges}, dict[Range, int]()
+        choices = ((-held[x][rank], x.start, rank, x) for x in ranges for rank in free)
+        for *_, rank, span in sorted(choices):
+            if rank in free and span not in owners:
+                owners[span] = rank
+                free.remove(rank)
+        return tuple(x._replace(shard=owners[x]) for x in ranges)
+
     def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
         """Returns a rank's routing, given the start and stop of each owner's range."""
         reads, sources, writes, targets = (defaultdict[int, list[Block]](list) for _ in range(4))
@@ -128,6 +153,14 @@ class Vector:
         start, stop = ranges.get(rank, (0, 0))
         blocks = ({k: x for k, x in y.items() if x} for y in (reads, sources, writes, targets))
         return Routing(stop - start, *blocks)
+
+    def _count_held(self, start: int, stop: int) -> Counter[int]:
+        """Returns how many elements of a range each rank holds."""
+        counts = Counter[int]()
+        for i in self._runs_within(start, stop):
+            for block, holders in _blocks_of(self._runs[i], self.starts[i], start, stop):
+                counts.update({x.rank: block.num_elements for x in holders})
+        return counts
 
     def _runs_within(self, start: int, stop: int) -> range:
         first = bisect.bisect_right(self.starts, start) - 1

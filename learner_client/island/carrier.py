@@ -23,7 +23,6 @@ from decoupled_diloco.codecs import Payload, get_codec, join_payloads, payload_d
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Fragment
-from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of_slabs
@@ -31,7 +30,8 @@ from learner_client.core.retry import Backoff
 from learner_client.island.calls import Calls
 from learner_client.island.connections import Connections, part_payload, to_text
 from learner_client.island.messages import Message
-from learner_client.island.parts import Part, parts_of
+from learner_client.island.mover import FragmentMover
+from learner_client.island.parts import Part
 from learner_client.island.shares import relayed
 from learner_client.model.captures import PushWork
 from learner_client.model.parameters import Parameters
@@ -61,7 +61,7 @@ class IslandCarrier(Carrier):
         parameters: the island's parameters.
         calls: the island's background channel.
         connections: this rank's connections; None if the other ranks are not to connect.
-        copy: has all ranks copy a fragment from the model, as the value of a token.
+        mover: moves fragments between the model and the ranks' ranges.
 
     Attributes:
         are_connected: whether all ranks reach the leader.
@@ -74,10 +74,10 @@ class IslandCarrier(Carrier):
         parameters: Parameters,
         calls: Calls,
         connections: Connections | None,
-        copy: Callable[[Fragment, object], None],
+        mover: FragmentMover,
     ) -> None:
         super().__init__(parameters)
-        self._calls, self._held, self._copy = calls, calls.held, copy
+        self._calls, self._held, self._mover = calls, calls.held, mover
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
         self._session: tuple[str, str] | None = None
@@ -156,22 +156,18 @@ class IslandCarrier(Carrier):
     def read(self, fragment: Fragment) -> torch.Tensor:
         """See ``Carrier``."""
         copy, vector, number = self._held.new_token(), self._held.new_token(), self._held.number
-        self._copy(fragment, copy)
+        self._mover.copy(fragment, copy)
         self._calls.run("publish", fragment.index, number(copy), number(vector))
         return vector
 
     def digest(self, fragment: Fragment, vector: torch.Tensor) -> bytes:
         """See ``Carrier``."""
         replies = self._calls.run("digest", self._held.number(vector))
-        return self._joined_digest(fragment.index, fragment.num_elements, replies)
+        return self._joined_digest(fragment, replies)
 
-    def _owners(self, fragment: int, size: int) -> list[int]:
-        return [x.shard for x in cut_fragment(fragment, size, self._calls.world_size)]
-
-    def _joined_digest(self, fragment: int, size: int, replies: Sequence[Message]) -> bytes:
-        return digest_of_slabs(
-            bytes.fromhex(replies[x].value) for x in self._owners(fragment, size)
-        )
+    def _joined_digest(self, fragment: Fragment, replies: Sequence[Message]) -> bytes:
+        ranges = self._mover.parts(fragment)
+        return digest_of_slabs(bytes.fromhex(replies[x.rank].value) for x in ranges)
 
     # -- pushes ----------------------------------------------------------------------------
 
@@ -189,12 +185,10 @@ class IslandCarrier(Carrier):
         return self._encode(fragment, wanted, **values)._replace(residual=residual)
 
     def _encode(self, fragment: Fragment, wanted: PushFormat, **tokens: object) -> Encoded:
-        index, size = fragment.index, fragment.num_elements
-        parts = self._parts(index, size, wanted.shards)
+        parts = self._mover.parts(fragment, count_shards(wanted.shards))
         payloads = self._held.new_token() if self._is_direct(parts, wanted.max_parts) else None
-        tokens["payloads"] = payloads
-        use = {key: self._held.number(x) for key, x in tokens.items() if x is not None}
-        replies = self._calls.run("encode", index, size, asdict(wanted), use)
+        use = self._held.numbers(**tokens, payloads=payloads)
+        replies = self._calls.run("encode", fragment.index, asdict(wanted), use)
         described = [iter(x.value) for x in replies]
         encodings = [_encoding(wanted.codec, x, *next(described[x.rank])) for x in parts]
         if payloads is None:
@@ -239,17 +233,16 @@ class IslandCarrier(Carrier):
     def _take_payloads(self, payloads: torch.Tensor) -> list[Message]:
         return self._calls.run("payloads", self._held.number(payloads))
 
-    def _parts(self, fragment: int, size: int, shards: Sequence[str]) -> Sequence[Part]:
-        return parts_of(fragment, size, self._calls.world_size, count_shards(shards))
-
     # -- updates ---------------------------------------------------------------------------
 
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched | None:
         """See ``Carrier``."""
-        index, size, shards = fragment.index, fragment.num_elements, header.shard_addresses
-        spans, parts = ranges_at(fragment, shards), self._parts(index, size, shards)
+        if not self._mover.is_planned(fragment):
+            await asyncio.to_thread(self._mover.plan, fragment)
+        spans = ranges_at(fragment, header.shard_addresses)
+        parts = self._mover.parts(fragment, count_shards(header.shard_addresses))
         if self._is_direct(parts, header.max_parts):
             try:
                 return await self._fetch_parts(routes, fragment, header, request)
@@ -259,36 +252,36 @@ class IslandCarrier(Carrier):
             return None
 
         def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
-            return self._relay(index, parts, [change_of(x) for x in ranges], result, held)
+            return self._relay(fragment, parts, [change_of(x) for x in ranges], result, held)
 
         return _Fetched(sum(x.num_bytes for x in ranges), apply)
 
     async def _fetch_parts(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched | None:
-        fetched, index, size = self._held.new_token(), fragment.index, fragment.num_elements
-        sizes = await self.transfer("fetch", to_text(header), to_text(request), size, value=fetched)
+        fetched = self._held.new_token()
+        sizes = await self.transfer("fetch", to_text(header), to_text(request), value=fetched)
         if None in sizes:
             return None
-        routes.record_chunk((index, "parts"), sum(sizes))
+        routes.record_chunk((fragment.index, "parts"), sum(sizes))
 
         def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
             run = partial(self._calls.run, "apply fetched", self._held.number(fetched))
-            return self._apply(run, index, size, result, held)
+            return self._apply(run, fragment, result, held)
 
         return _Fetched(sum(sizes), apply)
 
     def apply(
-        self, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     ) -> torch.Tensor:
         """See ``Carrier``."""
-        change, parts = update.change(held), self._parts(update.fragment, update.num_elements, ())
+        change, parts = update.change(held), self._mover.parts(fragment)
         base = None if held is None else held[1]
-        return self._relay(update.fragment, parts, [change], update.result, base)
+        return self._relay(fragment, parts, [change], update.result, base)
 
     def _relay(
         self,
-        fragment: int,
+        fragment: Fragment,
         parts: Sequence[Part],
         changes: Sequence[RangeChange],
         result: Version,
@@ -296,29 +289,34 @@ class IslandCarrier(Carrier):
     ) -> torch.Tensor:
         rows, data = relayed(parts, changes)
         run = partial(self._calls.run, "apply relayed", rows, data=data)
-        return self._apply(run, fragment, changes[-1].stop, result, held)
+        return self._apply(run, fragment, result, held)
 
     def _apply(
         self,
-        run: Callable[[int | None, int], Sequence[Message]],
-        fragment: int,
-        size: int,
+        run: Callable[[int, dict[str, int]], Sequence[Message]],
+        fragment: Fragment,
         result: Version,
         held: torch.Tensor | None,
     ) -> torch.Tensor:
-        """Runs a job that applies an update, and checks the digest of the whole fragment."""
+        """Runs a job that applies and stages an update, and checks the whole fragment's digest."""
         vector = self._held.new_token()
-        number = self._held.number(vector)
-        replies = run(None if held is None else self._held.number(held), number)
-        if DigestKind.of(result.digest) is DigestKind.XXH3:
-            digest = self._joined_digest(fragment, size, replies)
-        else:  # SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other.
-            hashed = hashlib.sha256()
-            for rank in self._owners(fragment, size):
-                hashed.update(self._calls.run("values", number, rank)[rank].data[0])
-            digest = hashed.digest()
-        check_digest(fragment, digest, result)
+        with self._mover.staging(fragment, vector) as blocks:
+            replies = run(
+                fragment.index, self._held.numbers(base=held, result=vector, blocks=blocks)
+            )
+            if DigestKind.of(result.digest) is DigestKind.XXH3:
+                digest = self._joined_digest(fragment, replies)
+            else:
+                digest = self._sha256(fragment, vector)
+            check_digest(fragment.index, digest, result)
         return vector
+
+    def _sha256(self, fragment: Fragment, vector: torch.Tensor) -> bytes:
+        """SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other."""
+        hashed, number = hashlib.sha256(), self._held.number(vector)
+        for rank, *_ in self._mover.parts(fragment):
+            hashed.update(self._calls.run("values", number, rank)[rank].data[0])
+        return hashed.digest()
 
 
 def _encoding(codec: str, part: Part, num_bytes: int, digest: str) -> types_pb2.Encoding:

@@ -16,8 +16,9 @@ from decoupled_diloco.v1 import types_pb2
 from learner_client.config.environment import ScriptSettings
 from learner_client.island.byte_streams import Windows
 from learner_client.island.calls import Calls
+from learner_client.island.exchange import FragmentExchange
 from learner_client.island.lane import Lane
-from learner_client.island.parts import Part, parts_of
+from learner_client.island.parts import Part
 from learner_client.island.shares import Encodings
 from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
@@ -71,14 +72,16 @@ class Connections:
 
     Args:
         calls: the island's background channel.
+        exchange: knows this rank's parts.
         search: see `Search`.
 
     Attributes:
         own_routes: on rank 0, the routes of its learner.
     """
 
-    def __init__(self, calls: Calls, search: Search) -> None:
+    def __init__(self, calls: Calls, exchange: FragmentExchange, search: Search) -> None:
         self._calls, self._search, self._shares = calls, search, calls.held.shares
+        self._exchange = exchange
         self.own_routes: Routes | None = None
         self._dialed: tuple[str, LeaderSearch, Routes] | None = None
         calls.transfers |= {
@@ -103,13 +106,12 @@ class Connections:
         uploads = [routes.upload(push, part_payload(*x, shards), Upload(chunk)) for x in encoded]
         await self._while_reachable(caller, _all_of(uploads))
 
-    async def _fetch(  # noqa: PLR0917 - the arguments arrive by position
-        self, leader: str, caller: str, announced: str, request: str, size: int, number: int
+    async def _fetch(
+        self, leader: str, caller: str, announced: str, request: str, number: int
     ) -> int | None:
         """Keeps the result of `Routes.fetch` as a value, and returns its bytes."""
         header, routes = _parse(pb.UpdateHeader, announced), await self._routes(leader, caller)
-        parts = parts_of(header.fragment, size, self._calls.world_size, len(header.shard_addresses))
-        own = [x for x in parts if x.rank == self._calls.rank]
+        own = self._exchange.own_parts(header.fragment, len(header.shard_addresses))
         fetch = routes.fetch(
             header,
             _parse(pb.WatchRequest, request),

@@ -12,12 +12,13 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from decoupled_diloco.layout import Piece
+from decoupled_diloco.layout import Piece, Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from learner_client.island import transfers
 from learner_client.island.blocks import Routing, Run, Vector, all_of
 from learner_client.island.boxes import Box, whole_box
 from learner_client.island.calls import Call, Calls
+from learner_client.island.parts import Part, parts_of
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import ModuleParameters
@@ -48,7 +49,16 @@ class FragmentExchange:
         self._calls, self._own, self._model = calls, own, model
         self._rank, self._shares = calls.rank, calls.held.shares
         self._plans: dict[int, _Plan] = {}
-        calls.jobs |= {"plan": self._plan, "spread": self._spread}
+        self._ranges: dict[int, tuple[Range, ...]] = {}
+        calls.jobs |= {"plan": self._plan, "spread": self.spread}
+
+    def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
+        """Returns the parts of all ranks, for a fragment that the job ``plan`` has described."""
+        return parts_of(fragment, self._ranges[fragment], num_shards)
+
+    def own_parts(self, fragment: int, num_shards: int) -> list[Part]:
+        """Returns this rank's `parts`."""
+        return [x for x in self.parts(fragment, num_shards) if x.rank == self._rank]
 
     # -- on the training thread ------------------------------------------------------------
 
@@ -68,7 +78,7 @@ class FragmentExchange:
             self._shares[number] = transfers.pack(travelling.reads, weights, flat), vector
 
     def write(self, fragment: int, number: int) -> None:
-        """Writes the blocks that the job ``spread`` has brought into the model."""
+        """Writes the blocks that `spread` has brought into the model."""
         (routing, travelling, _), weights = self._plans[fragment], self._own.weights
         regions = [(x.name, x.region) for x in all_of(routing.writes)]
         with self._calls.in_order():
@@ -92,6 +102,17 @@ class FragmentExchange:
             return transfers.gather(call, self._rank, travelling, *copy)
         copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
         return transfers.gather(call, self._rank, routing, flat)
+
+    def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
+        """Brings each rank the blocks of a published copy that it is going to `write`."""
+        (routing, travelling, _), vector = self._plans[fragment], self._shares[published]
+        if (side := self._own.side_stream) is None:
+            self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
+            return
+        flat = transfers.spread(call, self._rank, routing, vector)
+        self._shares[number] = slabs = side.pinned(flat.numel())
+        for pinned, slab in zip(slabs, slabs_of(flat), strict=True):
+            pinned.copy_(slab)
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
@@ -121,19 +142,10 @@ class FragmentExchange:
         ]
         vector = Vector([Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces])
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
+        self._ranges[fragment] = ranges = vector.with_nearest_owners(ranges)
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
         self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact)
-
-    def _spread(self, call: Call, fragment: int, published: int, number: int) -> None:
-        (routing, travelling, _), vector = self._plans[fragment], self._shares[published]
-        if (side := self._own.side_stream) is None:
-            self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
-            return
-        flat = transfers.spread(call, self._rank, routing, vector)
-        self._shares[number] = slabs = side.pinned(flat.numel())
-        for pinned, slab in zip(slabs, slabs_of(flat), strict=True):
-            pinned.copy_(slab)
 
 
 def _box_of(piece: Piece) -> Box:

@@ -14,8 +14,11 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError, reason_of
 
-HEAD_BYTES: Final = 512
+HEAD_BYTES: Final = 4096
 """A frame up to this size, including its length, takes one transfer. A longer one takes two."""
+
+GATHERED_HEAD_BYTES: Final = 256
+"""The same for frames that every rank receives from every other."""
 
 _LENGTH_BYTES: Final = 8
 
@@ -33,7 +36,7 @@ def size_of(frame: bytearray) -> int:
 
 def value_of(frame: bytearray) -> Any:  # noqa: ANN401 - any JSON value
     """Decodes a whole frame."""
-    return json.loads(frame[_LENGTH_BYTES:])
+    return json.loads(frame[_LENGTH_BYTES : size_of(frame)])
 
 
 def tensor_of(frame: bytearray) -> torch.Tensor:

@@ -44,6 +44,10 @@ class Held:
         """Returns the number by which the ranks know a token's value."""
         return self._numbers[id(token)]
 
+    def numbers(self, **tokens: object) -> dict[str, int]:
+        """Returns the `number` of each token that is not None."""
+        return {name: self.number(x) for name, x in tokens.items() if x is not None}
+
     def take_released(self) -> list[int]:
         """Returns the values whose tokens are gone. The caller must have all ranks `drop` them."""
         numbers = []

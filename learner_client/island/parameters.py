@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import astuple
 from typing import Any
 
 from torch import Tensor, nn
@@ -18,6 +16,7 @@ from learner_client.island.carrier import IslandCarrier
 from learner_client.island.connections import Connections, Search
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
+from learner_client.island.mover import FragmentMover
 from learner_client.island.ranks import Ranks
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
@@ -25,7 +24,6 @@ from learner_client.model.captures import Capture
 from learner_client.model.export_names import ExportNames
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.saved_forms import describe_names
-from learner_client.model.side_stream import MAX_STAGED
 
 
 class IslandParameters:
@@ -68,13 +66,10 @@ class IslandParameters:
         search: Search | None = None,
         **options: Any,  # noqa: ANN401 - passed to ModuleParameters
     ) -> None:
-        self._ranks, self._calls, self._held = ranks, calls, calls.held
+        self._calls = calls
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self.settle()
-        self._planned: set[int] = set()
-        self._planning = threading.Lock()
-        self._staged: dict[int, tuple[Tensor, Tensor]] = {}
         if embedding_names is not None:
             names = {plain_name(x) for x, _ in model.named_parameters(remove_duplicate=False)}
             options["embedding_names"] = [x for x in embedding_names if plain_name(x) in names]
@@ -90,11 +85,11 @@ class IslandParameters:
         described = ranks.share(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
-        self._exchange = FragmentExchange(calls, own, self.model)
-        Shares(calls, self._exchange)
-        connections = None if search is None else Connections(calls, search)
-        self.carrier = IslandCarrier(self, calls, connections, self._copy)
-        ranks.orders |= {"copy": self._exchange.copy, "write": self._exchange.write}
+        exchange = FragmentExchange(calls, own, self.model)
+        Shares(calls, exchange)
+        connections = None if search is None else Connections(calls, exchange, search)
+        self._mover = FragmentMover(ranks, calls, exchange)
+        self.carrier = IslandCarrier(self, calls, connections, self._mover)
 
     def settle(self) -> None:
         """Reshards the model. Every rank calls it before rank 0 works."""
@@ -122,22 +117,11 @@ class IslandParameters:
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
         """See ``CapturesAhead``. Each rank keeps its blocks until a push needs them."""
-        self._copy(fragment, self._held.add(capture))
-
-    def stage(self, fragment: Fragment, vector: Tensor) -> None:
-        """See ``StagesAhead``. It brings each rank the blocks that it is going to write."""
-        self._staged.pop(fragment.index, None)
-        if len(self._staged) < MAX_STAGED:
-            self._staged[fragment.index] = vector, self._spread(fragment, vector)
+        self._mover.copy(fragment, self._calls.held.add(capture))
 
     def write_fragment(self, fragment: Fragment, vector: Tensor) -> None:
         """See ``Parameters``. It waits for the other ranks only if the update was not staged."""
-        staged, blocks = self._staged.pop(fragment.index, (None, None))
-        if staged is not vector or blocks is None:
-            blocks = self._spread(fragment, vector)
-        arguments = fragment.index, self._held.number(blocks)
-        with self._ranks.order("write", *arguments):
-            self._exchange.write(*arguments)
+        self._mover.write(fragment, vector)
 
     def read_fragment(self, fragment: Fragment, out: Tensor) -> None:
         """Not available, because no rank has a whole fragment. The learner uses `carrier`."""
@@ -146,22 +130,3 @@ class IslandParameters:
     def local_view_of(self, fragment: Fragment, vector: Tensor) -> Tensor:
         """Not available; see `read_fragment`."""
         raise NotImplementedError
-
-    def _copy(self, fragment: Fragment, token: object) -> None:
-        arguments = self._plan(fragment), self._held.number(token), self._held.take_released()
-        with self._ranks.order("copy", *arguments):
-            self._exchange.copy(*arguments)
-
-    def _spread(self, fragment: Fragment, vector: Tensor) -> Tensor:
-        blocks, number = self._held.new_token(), self._held.number
-        self._calls.run("spread", self._plan(fragment), number(vector), number(blocks))
-        return blocks
-
-    def _plan(self, fragment: Fragment) -> int:
-        """Returns a fragment's index, after sending its pieces to all ranks on first use."""
-        if fragment.index not in self._planned:
-            with self._planning:
-                if fragment.index not in self._planned:
-                    self._calls.run("plan", fragment.index, list(map(astuple, fragment.pieces)))
-                    self._planned.add(fragment.index)
-        return fragment.index

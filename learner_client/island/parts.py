@@ -27,12 +27,11 @@ class Part(NamedTuple):
 
 
 @lru_cache(maxsize=4096)
-def parts_of(fragment: int, num_elements: int, num_ranks: int, num_shards: int) -> tuple[Part, ...]:
-    """Returns a fragment's parts in order. ``num_shards`` is 0 without shards."""
-    owned = cut_fragment(fragment, num_elements, num_ranks)
+def parts_of(fragment: int, owned: tuple[Range, ...], num_shards: int) -> tuple[Part, ...]:
+    """Returns the parts of the ranks' ranges in order. ``num_shards`` is 0 without shards."""
     spans = [
         (rank, Range(held.shard, max(start, held.start), min(stop, held.stop)))
-        for held in cut_fragment(fragment, num_elements, max(num_shards, 1))
+        for held in cut_fragment(fragment, owned[-1].stop, max(num_shards, 1))
         for rank, start, stop in owned
         if start < held.stop and held.start < stop
     ]

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.island.frames import (
+    GATHERED_HEAD_BYTES,
     HEAD_BYTES,
     decode_error,
     encode_error,
@@ -85,10 +86,10 @@ class Ranks:
     def share(self, value: T) -> list[T]:
         """Returns every rank's JSON value, by rank. A collective."""
         frame = frame_of(value)
-        frames = self._all_gather(frame[:HEAD_BYTES])
+        frames = self._all_gather(frame[:GATHERED_HEAD_BYTES])
         longest = max(map(size_of, frames))
-        if longest > HEAD_BYTES:
-            frames = self._all_gather(frame.ljust(longest))
+        if longest > GATHERED_HEAD_BYTES:
+            frames = self._all_gather(frame[:longest].ljust(longest))
         return [value_of(x) for x in frames]
 
     def meet(self, call: str, value: T) -> list[T]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 
 from decoupled_diloco.codecs import Payload
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import Coded, Kind
 from decoupled_diloco.kernels.formats import Buffers
 from decoupled_diloco.rpc.range_updates import RangeUpdate
@@ -16,7 +17,8 @@ from decoupled_diloco.values.versions import slab_digests
 from learner_client.island.calls import Call, Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.messages import Message
-from learner_client.island.parts import Part, parts_of
+from learner_client.island.parts import Part
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.carrier import OuterGradient, PushFormat, Values
 from learner_client.sync.updates import RangeChange, apply_changes, change_of
@@ -55,15 +57,14 @@ class Shares:
         return Message(data=[bytes_of(self._shares[published])]) if is_asked else None
 
     def _encode(
-        self, call: Call, fragment: int, size: int, options: dict[str, Any], use: dict[str, Any]
+        self, call: Call, fragment: int, options: dict[str, Any], use: dict[str, Any]
     ) -> Message:
         """Encodes ``base - copy``, or without a copy ``base``.
 
         The payloads stay here as the value ``payloads``. Without that, they are returned.
         """
         wanted, base = PushFormat(**options), self._shares[use["base"]]
-        parts = parts_of(fragment, size, self._calls.world_size, len(wanted.shards))
-        own = [x for x in parts if x.rank == self._calls.rank]
+        own = self._exchange.own_parts(fragment, len(wanted.shards))
         source: Values | OuterGradient = Values(base, wanted)
         if "copy" in use:
             local = self._exchange.gather(call, fragment, use["copy"])
@@ -89,27 +90,33 @@ class Shares:
         encoded: Encodings = self._shares[number]
         return Message(data=[payload for _, _, payload in encoded])
 
-    def _apply_fetched(self, _: Call, fetched: int, base: int | None, number: int) -> Message:
+    def _apply_fetched(
+        self, call: Call, fetched: int, fragment: int, use: dict[str, int]
+    ) -> Message:
         ranges: Sequence[RangeUpdate] = self._shares.pop(fetched)
-        return self._apply([change_of(x) for x in ranges], base, number)
+        return self._apply(call, map(change_of, ranges), fragment, use)
 
     def _apply_relayed(
-        self, call: Call, rows: Sequence[Sequence[Any]], base: int | None, number: int
+        self, call: Call, rows: Sequence[Sequence[Any]], fragment: int, use: dict[str, int]
     ) -> Message:
-        """Applies changes whose scales and codes rank 0 has sent, as `relayed` lists them."""
-        data, changes = (memoryview(x) for x in call.data), []
-        for rank, start, stop, is_full, formats in rows:
-            if rank == self._calls.rank:
-                vectors = [
-                    Coded(stop - start, Buffers(Kind(kind), block, next(data), next(data)))
-                    for kind, block in formats
-                ]
-                changes.append(RangeChange(start, stop, is_full, vectors))
-        return self._apply(changes, base, number)
+        return self._apply(call, _changes_for(self._calls.rank, rows, call.data), fragment, use)
 
-    def _apply(self, changes: Sequence[RangeChange], base: int | None, number: int) -> Message:
-        vector, digests = apply_changes(changes, None if base is None else self._shares[base])
-        self._shares[number] = torch.from_numpy(vector)
+    def _apply(
+        self, call: Call, changes: Iterable[RangeChange], fragment: int, use: dict[str, int]
+    ) -> Message:
+        """Applies changes to ``base`` as the value ``result``, and spreads that as ``blocks``."""
+        base, failure = self._shares[use["base"]] if "base" in use else None, None
+        try:
+            values, digests = apply_changes(list(changes), base)
+            self._shares[use["result"]] = torch.from_numpy(values)
+        except DilocoError as error:
+            # The other ranks wait for this one's blocks. Rank 0 discards them after the error.
+            size = sum(x.span.num_elements for x in self._exchange.own_parts(fragment, 0))
+            self._shares[use["result"]], failure = host_vector(size), error
+        if "blocks" in use:
+            self._exchange.spread(call, fragment, use["result"], use["blocks"])
+        if failure is not None:
+            raise failure
         return Message(digests.hex())
 
 
@@ -125,3 +132,17 @@ def relayed(
         rows.append([rank, start, stop, change.is_full, [(x.kind, x.block) for x in cut]])
         data.setdefault(rank, []).extend(part for x in cut for part in (x.scales, x.codes))
     return rows, data
+
+
+def _changes_for(
+    rank: int, rows: Sequence[Sequence[Any]], payloads: Sequence[Payload]
+) -> Iterator[RangeChange]:
+    """Undoes `relayed` for one rank."""
+    data = (memoryview(x) for x in payloads)
+    for owner, start, stop, is_full, formats in rows:
+        if owner == rank:
+            vectors = [
+                Coded(stop - start, Buffers(Kind(kind), block, next(data), next(data)))
+                for kind, block in formats
+            ]
+            yield RangeChange(start, stop, is_full, vectors)

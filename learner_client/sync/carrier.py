@@ -122,7 +122,7 @@ class Carrier:
         return None if ranges is None else _FetchedRanges(fragment.index, ranges)
 
     def apply(
-        self, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+        self, _fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     ) -> torch.Tensor:
         """See `apply_update`."""
         return apply_update(update, held)

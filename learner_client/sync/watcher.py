@@ -143,7 +143,10 @@ class Watcher:
                     else:
                         skipped.add(response.header.fragment)
                 elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
-                    apply = partial(link.carrier.apply, staged, self._held.get(staged.fragment))
+                    fragment = layout.fragments[staged.fragment]
+                    apply = partial(
+                        link.carrier.apply, fragment, staged, self._held.get(fragment.index)
+                    )
                     await self._take(staged.fragment, staged.result, len(staged.payload), apply)
                     del apply  # it holds the replaced copy of the fragment
                 elif kind == "caught_up":

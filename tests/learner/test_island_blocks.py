@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.values.versions import SLAB
 from learner_client.island import transfers
 from learner_client.island.blocks import Holder, Run, Vector, placement_of
@@ -114,9 +115,39 @@ def test_replicas_send_nothing_for_a_push():
     assert num_sent == 0
 
 
+def sharded_by_rows(num_slabs, ranks=RANKS):
+    size = num_slabs * SLAB // len(ranks)
+    held = [(Holder(rank, "w"), ((i * size, (i + 1) * size),)) for i, rank in enumerate(ranks)]
+    return Run(((0, num_slabs * SLAB),), placement_of(held))
+
+
+@pytest.mark.parametrize("fragment", range(4))
+@pytest.mark.parametrize(
+    ("runs", "share"),
+    [
+        ([sharded_by_rows(8)], 0),
+        ([sharded_by_rows(8)] * 2, 1 / 2),
+        ([sharded_by_rows(4, [2, 3]), sharded_by_rows(4, [0, 1])], 0),
+    ],
+    ids=["one tensor", "two tensors", "two stages"],
+)
+def test_ranges_go_to_the_ranks_that_hold_most_of_them(fragment, runs, share):
+    vector = Vector(runs)
+    cuts = cut_fragment(fragment, vector.starts[-1], len(RANKS))
+    ranges = {x.shard: x[1:] for x in vector.with_nearest_owners(cuts)}
+    assert list(ranges.values()) == [x[1:] for x in cuts]
+    sent = sum(transfers.size_of(vector.routing(x, ranges).without(x).reads) for x in RANKS)
+    assert sent == share * vector.starts[-1]
+
+
+def test_ranks_take_turns_at_ranges_of_unequal_length():
+    cuts = cut_fragment(1, 5 * SLAB, len(RANKS))
+    assert Vector([sharded_by_rows(5)]).with_nearest_owners(cuts) == cuts
+
+
 @given(st.integers(0, 9), st.integers(1, 40 * SLAB), st.integers(1, 9), st.integers(0, 5))
 def test_parts_are_whole_slabs_that_cover_a_fragment_once(fragment, size, num_ranks, num_shards):
-    parts = parts_of(fragment, size, num_ranks, num_shards)
+    parts = parts_of(fragment, cut_fragment(fragment, size, num_ranks), num_shards)
     assert [x.span.start for x in parts] + [size] == [0] + [x.span.stop for x in parts]
     assert all(x.span.start % SLAB == 0 < x.span.num_elements for x in parts)
     for _, group in itertools.groupby(parts, lambda x: x.span.shard):

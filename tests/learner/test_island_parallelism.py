@@ -115,6 +115,17 @@ async def test_rank_0_takes_over_the_push_of_a_rank_that_loses_its_route(jobs, t
         await job(cases.leave)
 
 
+async def test_neither_other_owners_nor_a_corrupt_part_change_the_bits(jobs, tmp_path):
+    job, settings = jobs(), alone(**INT4)
+    expected = await digests_of_one_process(tmp_path / "one", settings)
+    async with running(tmp_path / "island", 2, settings) as replica:
+        await job(cases.allow_any_owners)
+        await job(cases.enter, "tensor", replica.address, {})
+        await job(cases.corrupt_next_update, 2)
+        assert await job(cases.rounds, NUM_ROUNDS) == expected
+        await job(cases.leave)
+
+
 async def test_ranks_that_share_a_batch_count_once(jobs, tmp_path):
     job, events = jobs(), []
     async with running(tmp_path, 0, settings_for(num_learners=3, quorum=3)) as replica:

@@ -379,7 +379,7 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
                 num_elements=fragment.num_elements,
                 payload=written,
             )
-            parameters.write_fragment(fragment, carrier.apply(update, None))
+            parameters.write_fragment(fragment, carrier.apply(fragment, update, None))
             assert carrier.digest(fragment, carrier.read(fragment)) == update.result.digest
         side.state.repair()
 

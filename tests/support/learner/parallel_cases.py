@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import signal
 import time
@@ -22,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import Island, OptimizerState
-from learner_client.island import transfers
+from learner_client.island import shares, transfers
 from learner_client.island.boxes import box_of
 from learner_client.island.lane import Lane
 from learner_client.model.frozen import digest_of_weights
@@ -219,6 +220,23 @@ def break_lanes(rank: int) -> None:
     error = DilocoError(Reason.UNAVAILABLE, "no route")
     if dist.get_rank() == rank:
         patches.enter_context(mock.patch.object(GrpcTransport, "recover", side_effect=error))
+
+
+def corrupt_next_update(rank: int) -> None:
+    original, errors = shares.change_of, [DilocoError(Reason.CORRUPT, "not zstd")]
+
+    def change_of(update):
+        if errors:
+            raise errors.pop()
+        return original(update)
+
+    if dist.get_rank() == rank:
+        patches.enter_context(mock.patch.object(shares, "change_of", change_of))
+
+
+def allow_any_owners() -> None:
+    """The ranges of this small model are too unequal to change their owners."""
+    patches.enter_context(mock.patch("learner_client.island.blocks._MAX_IMBALANCE", math.inf))
 
 
 def strike(rank: int, point: str, action: str) -> int:

@@ -9,6 +9,7 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
+from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -31,7 +32,8 @@ class PushInParts:
     def __init__(self, fleet, pull):
         fragment, shards = fleet.layout.fragments[pull.fragment], pull.shard_addresses
         vector = gradient_for(fragment, 10 * pull.global_step + 1)
-        parts = parts_of(fragment.index, fragment.num_elements, 4, len(shards))
+        owned = cut_fragment(fragment.index, fragment.num_elements, 4)
+        parts = parts_of(fragment.index, owned, len(shards))
         self._fleet, (self.header, _) = fleet, fleet.encoded(1, pull)
         self.parts = [
             part_payload(
@@ -93,7 +95,7 @@ async def test_the_parts_of_an_update_add_up_to_its_version(tmp_path, num_shards
     async with scripted(tmp_path, num_shards, SETTINGS) as fleet:
         size, addresses = fleet.layout.fragments[1].num_elements, fleet.replica.addresses
         header = pb.UpdateHeader(fragment=1, shard_addresses=addresses, max_parts=4)
-        spans = [x.span for x in parts_of(1, size, 4, len(addresses))]
+        spans = [x.span for x in parts_of(1, cut_fragment(1, size, 4), len(addresses))]
 
         async def fetch(held, result, parts=spans):
             return await fleet.routes.fetch(header, range_request("a", 1, 0, held, result), parts)
