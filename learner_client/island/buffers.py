@@ -10,7 +10,8 @@ import torch.distributed as dist
 from torch import nn
 
 from learner_client.island.frames import reaching_ranks
-from learner_client.island.ranks import ROOT_RANK, Ranks
+from learner_client.island.ranks import Ranks
+from learner_client.island.star import ROOT_RANK
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 
 

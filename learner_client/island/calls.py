@@ -27,8 +27,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from learner_client.island.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.held import Held
-from learner_client.island.messages import Message, Messenger, Sending
-from learner_client.island.ranks import ROOT_RANK, Ranks
+from learner_client.island.messages import Message, Messenger
+from learner_client.island.ranks import Ranks
+from learner_client.island.replies import Replies
+from learner_client.island.star import ROOT_RANK
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
@@ -36,7 +38,6 @@ _LOG = logging.getLogger(__name__)
 _NUM_THREADS: Final = 2
 """Jobs that run at once on a rank, so that an update need not wait for a push."""
 
-_REQUESTS: Final = 0
 _CANCEL: Final = "cancel"
 _NUMBERS: Final = 1 << 29
 """Call numbers wrap around here, so that their tags fit 31 bits."""
@@ -81,9 +82,10 @@ class Calls:
         self.failure: DilocoError | None = None
         with _not_preempting():  # gloo's threads inherit it.
             self._messenger = Messenger(ranks.new_group())
+        self._star, self._replies = ranks.new_star(), Replies(ranks.world_size - 1)
         self._timeout_s = ranks.timeout_s
         self._numbers = itertools.count()
-        self._posting = threading.Lock()
+        self._sending = threading.Lock()
         self._changed = threading.Condition()
         self._num_orders = 0
         self._is_closed = False
@@ -95,6 +97,8 @@ class Calls:
         self._listener: threading.Thread | None = None
         # The process aborts if gloo wakes a thread while the interpreter shuts down.
         atexit.register(self.close)
+        if ranks.is_root:
+            self._start(partial(self._replies.collect, self._star.arrivals()))
 
     # -- on every rank ---------------------------------------------------------------------
 
@@ -140,9 +144,14 @@ class Calls:
         """
         data = data or {}
         with self._watching():
-            number, sent = self._post(name, arguments, data)
-            own = self._run_job(number, name, arguments, data.get(ROOT_RANK, ()))
-            replies = [own, *self._collect(number, sent, may_wait=False)]
+            number, answers = self._post(name, arguments, data)
+            tag, messenger = _data_tag(number), self._messenger
+            sent = [messenger.send(rank, tag, x) for rank, x in data.items() if rank != ROOT_RANK]
+            replies = [self._run_job(number, name, arguments, data.get(ROOT_RANK, ()))]
+            for rank, (value, sizes) in enumerate(answers.result(self._timeout_s), start=1):
+                replies.append(Message(value, messenger.receive(rank, tag, sizes)))
+            for each in sent:
+                each.wait()
         return _results(replies)
 
     async def transfer(self, name: str, *arguments: object, keep: object = None) -> list[Any]:
@@ -154,75 +163,59 @@ class Calls:
             keep: the tokens of the values that it uses. They outlast a cancellation.
         """
         with self._watching():
-            number, sent = self._post(name, arguments, {})
-        replies: Future[list[Message]] = Future()
-        replies.set_running_or_notify_cancel()
-        self._start(partial(self._collect_into, replies, number, sent, keep))
+            number, answers = self._post(name, arguments, {}, keep)
         try:
             own = await self.transfers[name](*arguments)
-            others = await asyncio.wrap_future(replies)
+            with self._watching():
+                others = [Message(value) for value, _ in await asyncio.wrap_future(answers)]
             return [own, *(x.value for x in _results(others))]
         finally:
-            if not replies.done():
+            if not answers.done():
                 with contextlib.suppress(DilocoError), self._watching():
-                    self._start(partial(self._finish, self._post(_CANCEL, [number], {})[1]))
+                    self._post(_CANCEL, [number], {})
 
     def _post(
-        self, name: str, arguments: Sequence[object], data: Mapping[int, Sequence[Payload]]
-    ) -> tuple[int, list[Sending]]:
-        with self._posting:
+        self,
+        name: str,
+        arguments: Sequence[object],
+        data: Mapping[int, Sequence[Payload]],
+        keep: object = None,
+    ) -> tuple[int, Future[list[Any]]]:
+        with self._sending:
             if self._is_closed:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
             number, released = next(self._numbers) % _NUMBERS, self.held.take_released()
-            request = number, name, arguments, self._num_orders, released
-            others, send = range(1, self.world_size), self._messenger.send
-            sent = [send([x], _REQUESTS, Message(request, data[x])) for x in others if x in data]
-            sent.append(send((x for x in others if x not in data), _REQUESTS, Message(request)))
+            answers = self._replies.expect(number, keep)
+            sizes = {rank: list(map(len, x)) for rank, x in data.items()}
+            self._star.send((number, name, arguments, self._num_orders, released, sizes))
         self.held.drop(released)
-        return number, sent
-
-    def _collect(self, number: int, sent: Sequence[Sending], *, may_wait: bool) -> list[Message]:
-        receive = partial(self._messenger.receive, tag=_reply_tag(number), may_wait=may_wait)
-        replies = [receive(rank) for rank in range(1, self.world_size)]
-        self._finish(sent)
-        return replies
-
-    def _collect_into(
-        self, replies: Future[list[Message]], number: int, sent: Sequence[Sending], _keep: object
-    ) -> None:
-        try:
-            with self._watching():
-                replies.set_result(self._collect(number, sent, may_wait=True))
-        except DilocoError as error:
-            replies.set_exception(error)
-
-    def _finish(self, sent: Sequence[Sending]) -> None:
-        with contextlib.suppress(DilocoError), self._watching():
-            for message in sent:
-                message.wait()
+        return number, answers
 
     # -- on the other ranks ----------------------------------------------------------------
 
     def _listen(self) -> None:
         for _ in range(_NUM_THREADS):
             self._start(self._work)
-        with contextlib.suppress(RuntimeError):  # Either end has closed or died.
-            while self._dispatch(self._messenger.receive(ROOT_RANK, _REQUESTS, may_wait=True)):
-                pass
+        with contextlib.suppress(RuntimeError, OSError):  # Either end has closed or died.
+            for _, request in self._star.arrivals():
+                if not self._dispatch(request):
+                    break
         for _ in range(_NUM_THREADS):
             self._queue.put(None)
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._stopped.set)
 
-    def _dispatch(self, request: Message) -> bool:
-        number, name, arguments, num_orders, released = request.value
+    def _dispatch(self, request: Sequence[Any]) -> bool:
+        number, name, arguments, num_orders, released, sizes = request
         with self._changed:
             self._changed.wait_for(lambda: self._num_orders >= num_orders or self._is_closed)
             if self._is_closed:
                 return False
         self.held.drop(released)
         if name in self.jobs:
-            run = partial(self._run_job, number, name, arguments, request.data)
+            own = sizes.get(str(self.rank), ())
+            data = self._messenger.receive(ROOT_RANK, _data_tag(number), own)
+            run = partial(self._run_job, number, name, arguments, data)
             self._queue.put(lambda: self._reply(number, run()))
             return True
         if self._loop is None:
@@ -239,7 +232,9 @@ class Calls:
 
     def _reply(self, number: int, reply: Message) -> None:
         with contextlib.suppress(DilocoError), self._watching():
-            self._messenger.send([ROOT_RANK], _reply_tag(number), reply).wait()
+            with self._sending:
+                self._star.send((number, (reply.value, list(map(len, reply.data)))))
+            self._messenger.send(ROOT_RANK, _data_tag(number), reply.data).wait()
 
     def _run_loop(self) -> None:
         async def serve() -> None:
@@ -257,6 +252,7 @@ class Calls:
         if name == _CANCEL:
             if (task := self._running.get(arguments[0])) is not None:
                 task.cancel()
+            self._reply(number, Message())
             return
 
         def reply(task: asyncio.Task[Any]) -> None:
@@ -267,8 +263,7 @@ class Calls:
             else:
                 assert isinstance(caught, Exception), "others end the loop"
                 result = self._failed(caught)
-            # Rank 0 takes the replies in the order of the ranks, so this one may have to wait.
-            self._start(partial(self._reply, number, result))
+            self._reply(number, result)
 
         self._running[number] = asyncio.create_task(self.transfers[name](*arguments))
         self._running[number].add_done_callback(reply)
@@ -278,7 +273,7 @@ class Calls:
     def _run_job(
         self, number: int, name: str, arguments: Sequence[object], data: Sequence[Payload]
     ) -> Message:
-        call = Call(data, partial(self._messenger.exchange, _reply_tag(number) + 1))
+        call = Call(data, partial(self._messenger.exchange, _data_tag(number) + 1))
         try:
             result = self.jobs[name](call, *arguments) or Message()
         except DilocoError as error:
@@ -310,6 +305,7 @@ class Calls:
             was_closed, self._is_closed = self._is_closed, True
             self._changed.notify_all()
         if not was_closed:
+            self._star.disconnect()
             self._messenger.close()
 
     def _take_thread(self) -> threading.Thread | None:
@@ -353,9 +349,9 @@ def _not_preempting() -> Iterator[None]:
             os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
 
 
-def _reply_tag(number: int) -> int:
-    """Returns the tag of a call's replies. The next one is that of its exchanges."""
-    return 2 * number + 1
+def _data_tag(number: int) -> int:
+    """Returns the tag of a call's bytes. The next one is that of its exchanges."""
+    return 2 * number
 
 
 def _results(replies: Sequence[Message]) -> list[Message]:

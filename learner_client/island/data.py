@@ -28,7 +28,7 @@ class IslandData:
 
         Ranks may ask for different numbers. See ``LeasedData.batch`` for arguments and errors.
         """
-        sizes = self._ranks.meet("data.batch", int(num_samples))
+        sizes = self._ranks.reduce("data.batch", int(num_samples), list)
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]

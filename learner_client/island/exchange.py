@@ -18,7 +18,7 @@ from learner_client.island import transfers
 from learner_client.island.blocks import Routing, Run, Vector, all_of
 from learner_client.island.boxes import Box, whole_box
 from learner_client.island.calls import Call, Calls
-from learner_client.island.parts import Part, parts_of
+from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import ModuleParameters
@@ -142,7 +142,7 @@ class FragmentExchange:
         ]
         vector = Vector([Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces])
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
-        self._ranges[fragment] = ranges = vector.with_nearest_owners(ranges)
+        self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
         self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact)

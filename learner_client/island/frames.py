@@ -1,6 +1,6 @@
 """The messages between the ranks of an island.
 
-They are JSON in tensors, because torch's object collectives load pickles.
+They are JSON, because torch's object collectives load pickles.
 """
 
 from __future__ import annotations
@@ -14,29 +14,23 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError, reason_of
 
-HEAD_BYTES: Final = 4096
-"""A frame up to this size, including its length, takes one transfer. A longer one takes two."""
-
-GATHERED_HEAD_BYTES: Final = 256
-"""The same for frames that every rank receives from every other."""
-
-_LENGTH_BYTES: Final = 8
+LENGTH_BYTES: Final = 8
 
 
 def frame_of(value: object) -> bytearray:
-    """Encodes the length and the JSON, padded with spaces to `HEAD_BYTES`."""
+    """Encodes the length and the JSON."""
     body = json.dumps(value).encode()
-    return bytearray(len(body).to_bytes(_LENGTH_BYTES) + body).ljust(HEAD_BYTES)
+    return bytearray(len(body).to_bytes(LENGTH_BYTES) + body)
 
 
 def size_of(frame: bytearray) -> int:
-    """Returns the bytes of a whole frame, given at least its head."""
-    return _LENGTH_BYTES + int.from_bytes(frame[:_LENGTH_BYTES])
+    """Returns the bytes of a whole frame, given at least its length."""
+    return LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES])
 
 
 def value_of(frame: bytearray) -> Any:  # noqa: ANN401 - any JSON value
     """Decodes a whole frame."""
-    return json.loads(frame[_LENGTH_BYTES : size_of(frame)])
+    return json.loads(frame[LENGTH_BYTES : size_of(frame)])
 
 
 def tensor_of(frame: bytearray) -> torch.Tensor:
@@ -64,7 +58,7 @@ def reaching_ranks() -> Iterator[None]:
     """Turns a failed transfer between ranks into ``UNAVAILABLE``."""
     try:
         yield
-    except RuntimeError as error:
+    except (RuntimeError, OSError) as error:
         raise DilocoError(
             Reason.UNAVAILABLE,
             "a rank of this island died or timed out; let this process exit so that torchrun "

@@ -129,6 +129,7 @@ class Island(Batching):
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank, self.world_size = ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
+        self._versions: dict[int, Version] = {}
         self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
         self._uses_grpc = options.get("mode") != "local"
         module = ranks.on_each(lambda: module_of(model))
@@ -222,10 +223,13 @@ class Island(Batching):
             None if num_samples is None else int(num_samples),
         )
         self._watchdog.on_step()
-        steps = self._ranks.meet("step", (own, termination.is_requested()))
-        tokens, mean_loss, samples = summed([step for step, _ in steps], self._batches)
+        (tokens, mean_loss, samples), is_terminated = self._ranks.reduce(
+            "step",
+            (own, termination.is_requested()),
+            lambda rows: (summed([x for x, _ in rows], self._batches), any(x for _, x in rows)),
+        )
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
-        if is_terminated := any(is_requested for _, is_requested in steps):
+        if is_terminated:
             termination.request()
 
         def step() -> None:
@@ -248,14 +252,14 @@ class Island(Batching):
 
     def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
         """Like ``Learner.wait_synced``. All ranks must call it."""
-        self._ranks.meet("wait_synced", None)
+        self._ranks.meet("wait_synced")
         return self._together(
             lambda: self._root_learner.wait_synced(timeout_s, global_step=global_step)
         )
 
     def adopt_published(self, timeout_s: float = 10.0) -> int:
         """Like ``Learner.adopt_published``. All ranks must call it."""
-        self._ranks.meet("adopt_published", None)
+        self._ranks.meet("adopt_published")
         global_step = self._together(lambda: self._root_learner.adopt_published(timeout_s))
         self._parameters.align_copies(is_final=self.finished)
         return global_step
@@ -269,7 +273,7 @@ class Island(Batching):
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """Like ``Learner.load_state_dict``. All ranks must call it, and rank 0's state is used."""
-        self._ranks.meet("load_state_dict", None)
+        self._ranks.meet("load_state_dict")
         self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
         self._restores_itself = True
 
@@ -335,8 +339,7 @@ class Island(Batching):
     @property
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
-        values = self._known["status"]
-        versions = {p: _version(*row) for p, *row in values["versions"]}
+        values, versions = self._known["status"], dict(self._versions)
         return LearnerStatus(**values | {"state": State(values["state"]), "versions": versions})
 
     @property
@@ -353,7 +356,7 @@ class Island(Batching):
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into every rank's model."""
         entered_at = time.perf_counter()
-        self._ranks.meet("enter", None)
+        self._ranks.meet("enter")
         try:
             settings = self._together(lambda: asdict(self._root_learner.__enter__().settings))
         except BaseException:
@@ -386,7 +389,7 @@ class Island(Batching):
         self._parameters.settle()
         if self._saves_at_stop:
             try:
-                self._ranks.meet("close", None)
+                self._ranks.meet("close")
                 self._ranks.on_root(
                     lambda: self._root_learner.close(reason, timeout_s), may_wait=True
                 )
@@ -415,9 +418,10 @@ class Island(Batching):
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
         self._parameters.settle()
         result, state = self._ranks.on_root(
-            lambda: (work(), _state_of(self._root_learner)), may_wait=may_wait
+            lambda: (work(), _state_of(self._root_learner, self._versions)), may_wait=may_wait
         )
         self._state |= state
+        self._versions |= {p: _version(*row) for p, *row in state["status"]["versions"]}
         if self._training is not None:
             self._training.finish_restore()  # Only after the join, and before the schedule moves.
         self._schedule.follow(self.global_step)
@@ -438,11 +442,11 @@ def _check_options(options: Mapping[str, Any]) -> None:
         )
 
 
-def _state_of(learner: Learner) -> dict[str, Any]:
-    """Returns the state that rank 0 broadcasts after every call, as JSON values."""
+def _state_of(learner: Learner, known: Mapping[int, Version]) -> dict[str, Any]:
+    """Returns the state that rank 0 broadcasts after every call, without the ``known`` versions."""
     status = learner.status
     values = {field.name: getattr(status, field.name) for field in fields(status)}
-    values["versions"] = [(p, *_row(version)) for p, version in status.versions.items()]
+    values["versions"] = [(p, *_row(x)) for p, x in status.versions.items() if x != known.get(p)]
     return {
         "status": values,
         "finished": learner.finished,

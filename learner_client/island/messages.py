@@ -1,10 +1,10 @@
-"""Sends messages and tensors from one rank to another, from any thread."""
+"""Sends bytes and tensors from one rank to another, from any thread."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
@@ -14,12 +14,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decoupled_diloco.codecs import Payload
-from learner_client.island import frames
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
-
-FOREVER: Final = timedelta(days=3650)
-"""The timeout of a wait for the synchronizer, which may be away for any length of time."""
 
 _NEVER_SENT: Final = (1 << 31) - 1
 
@@ -32,19 +28,19 @@ class Message(NamedTuple):
 
 
 class Sending(NamedTuple):
-    """A message in flight. gloo reads the memory of ``keep`` until `wait` has returned."""
+    """Bytes in flight. gloo reads the memory of ``keep`` until `wait` has returned."""
 
     works: Sequence[dist.Work]
     keep: object
 
     def wait(self) -> None:
-        """Blocks until the other rank has taken the message."""
+        """Blocks until the other rank has taken them."""
         for work in self.works:
-            work.wait(FOREVER)
+            work.wait()
 
 
 class Messenger:
-    """One rank's end of a gloo group. Messages with the same tag arrive in order.
+    """One rank's end of a gloo group. Transfers with the same tag arrive in order.
 
     Every wait raises gloo's ``RuntimeError`` if the other rank has died or closed its end.
     """
@@ -52,26 +48,14 @@ class Messenger:
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group
 
-    def send(self, ranks: Iterable[int], tag: int, message: Message) -> Sending:
-        """Starts to send a message to some ranks. It does not block."""
-        frame = frames.frame_of([message.value, [len(x) for x in message.data]])
-        head, rest = frame[: frames.HEAD_BYTES], frame[frames.HEAD_BYTES :]
-        tensors = [frames.tensor_of(x) for x in (head, rest) if x]
-        tensors += [_borrowed(x) for x in message.data if len(x)]
-        works = [self._group.send([x], rank, tag) for rank in ranks for x in tensors]
-        return Sending(works, (message, tensors))
+    def send(self, rank: int, tag: int, data: Sequence[Payload]) -> Sending:
+        """Starts to send bytes. It does not block."""
+        tensors = [_borrowed(x) for x in data if len(x)]
+        return Sending([self._group.send([x], rank, tag) for x in tensors], (data, tensors))
 
-    def receive(self, rank: int, tag: int, *, may_wait: bool) -> Message:
-        """Blocks until a message is there; for the group's timeout, unless ``may_wait``."""
-        frame = bytearray(frames.HEAD_BYTES)
-        head = self._group.recv([frames.tensor_of(frame)], rank, tag)
-        head.wait(FOREVER if may_wait else timedelta(0))  # 0 is the group's timeout
-        if frames.size_of(frame) > frames.HEAD_BYTES:
-            frame = frame.ljust(frames.size_of(frame))
-            self._fill(frames.tensor_of(frame)[frames.HEAD_BYTES :], rank, tag)
-        value, sizes = frames.value_of(frame)
-        data = [self._fill(host_vector(size, torch.uint8), rank, tag) for size in sizes]
-        return Message(value, [bytes_of(x) for x in data])
+    def receive(self, rank: int, tag: int, sizes: Sequence[int]) -> list[Payload]:
+        """Blocks until the bytes of a `send` are there."""
+        return [bytes_of(self._fill(host_vector(x, torch.uint8), rank, tag)) for x in sizes]
 
     def exchange(
         self, tag: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]

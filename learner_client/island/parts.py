@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from decoupled_diloco.layout import Range
 from decoupled_diloco.layout.ranges import cut_fragment
+from decoupled_diloco.values.versions import SLAB
+from learner_client.island.star import ROOT_RANK
+
+_RELIEF_SLABS: Final = 4
+"""Directing a round costs rank 0 more CPU time than carrying this many slabs."""
 
 
 class Part(NamedTuple):
@@ -24,6 +30,18 @@ class Part(NamedTuple):
     span: Range
     number: int
     siblings: int
+
+
+def relieve_root(fragment: int, owned: tuple[Range, ...]) -> tuple[Range, ...]:
+    """Moves a few slabs, and at most a third of its range, from rank 0 to the others in turn."""
+    slabs = {x.shard: -(-x.num_elements // SLAB) for x in owned}
+    if not (others := [rank for rank in slabs if rank != ROOT_RANK]):
+        return owned
+    for turn in range(min(_RELIEF_SLABS, slabs.get(ROOT_RANK, 0) // 3)):
+        slabs[ROOT_RANK] -= 1
+        slabs[others[(fragment + turn) % len(others)]] += 1
+    cuts = (min(x * SLAB, owned[-1].stop) for x in itertools.accumulate(slabs.values(), initial=0))
+    return tuple(Range(rank, *x) for rank, x in zip(slabs, itertools.pairwise(cuts), strict=True))
 
 
 @lru_cache(maxsize=4096)

@@ -17,8 +17,6 @@ import torch.distributed as dist
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.island.frames import (
-    GATHERED_HEAD_BYTES,
-    HEAD_BYTES,
     decode_error,
     encode_error,
     frame_of,
@@ -27,14 +25,17 @@ from learner_client.island.frames import (
     tensor_of,
     value_of,
 )
+from learner_client.island.star import ROOT_RANK, Star
 
 T = TypeVar("T")
+R = TypeVar("R")
 
-ROOT_RANK: Final = 0
+_HEAD_BYTES: Final = 512
+"""Sharing frames up to this size takes one collective. Longer ones take two."""
 
 
 class Ranks:
-    """The job's ranks, connected by dedicated gloo groups that training does not use.
+    """The job's ranks, with connections and gloo groups that training does not use.
 
     Creating it is a collective. Every method raises ``DilocoError`` (``UNAVAILABLE``) if a rank has
     died or does not respond for ``timeout_s`` seconds.
@@ -43,7 +44,7 @@ class Ranks:
         rank: this process's rank.
         world_size: number of ranks.
         timeout_s: seconds to wait for another rank.
-        group: carries the commands and their tensors.
+        group: carries the commands' tensors.
         orders: the handler that the other ranks run for each command, by name.
     """
 
@@ -57,6 +58,7 @@ class Ranks:
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.timeout_s = timeout_s
         self.group = self.new_group()
+        self._star = self.new_star()
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
         # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
@@ -77,6 +79,11 @@ class Ranks:
         timeout = timedelta(seconds=self.timeout_s)
         return cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
 
+    def new_star(self) -> Star:
+        """Returns further connections between rank 0 and the others. A collective."""
+        with reaching_ranks():
+            return Star(self.rank, self.share, self.timeout_s)
+
     def for_another_thread(self) -> Ranks:
         """Returns ranks whose `share` and `on_each` may run beside these. A collective."""
         other = copy.copy(self)
@@ -85,23 +92,36 @@ class Ranks:
 
     def share(self, value: T) -> list[T]:
         """Returns every rank's JSON value, by rank. A collective."""
-        frame = frame_of(value)
-        frames = self._all_gather(frame[:GATHERED_HEAD_BYTES])
+        frame = frame_of(value).ljust(_HEAD_BYTES)
+        frames = self._all_gather(frame[:_HEAD_BYTES])
         longest = max(map(size_of, frames))
-        if longest > GATHERED_HEAD_BYTES:
-            frames = self._all_gather(frame[:longest].ljust(longest))
+        if longest > _HEAD_BYTES:
+            frames = self._all_gather(frame.ljust(longest))
         return [value_of(x) for x in frames]
 
-    def meet(self, call: str, value: T) -> list[T]:
-        """Like `share`, but raises ``UsageError`` on all ranks if they are in different calls."""
-        calls, values = zip(*self.share((call, value)), strict=True)
-        if len(set(calls)) > 1:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"the ranks of this island are in different calls ({', '.join(calls)}); every "
-                "rank must make the same calls in the same order",
-            )
-        return list(values)
+    def meet(self, call: str) -> None:
+        """Waits for all ranks. All raise ``UsageError`` if they are in different calls."""
+        self.reduce(call, None, len)
+
+    def reduce(self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
+        """Like `meet`, and returns what rank 0 makes of every rank's JSON value."""
+
+        def gather() -> R:
+            with reaching_ranks():
+                rows = [self._star.receive(rank) for rank in range(1, self.world_size)]
+            calls, values = zip((call, value), *rows, strict=True)
+            if len(set(calls)) > 1:
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"the ranks of this island are in different calls ({', '.join(calls)}); every "
+                    "rank must make the same calls in the same order",
+                )
+            return combine(list(values))
+
+        if not self.is_root:
+            with reaching_ranks():
+                self._star.send((call, value))
+        return self.on_root(gather)
 
     def on_each(self, work: Callable[[], T]) -> T:
         """Runs ``work`` on every rank. If it fails on one, all raise. A collective."""
@@ -153,7 +173,8 @@ class Ranks:
             if not self._are_listening:
                 raise DilocoError(Reason.UNAVAILABLE, "the ranks are out of step; restart them")
             try:
-                self._broadcast([name, *arguments])
+                with reaching_ranks():
+                    self._star.send([name, *arguments])
                 yield
             except BaseException as error:
                 if not isinstance(error, DilocoError) or error.reason is Reason.UNAVAILABLE:
@@ -162,7 +183,8 @@ class Ranks:
 
     def _run_commands(self) -> object:
         while True:
-            name, *arguments = self._broadcast([])
+            with reaching_ranks():
+                name, *arguments = self._star.receive(ROOT_RANK)
             if name == "return":
                 return arguments[0]
             if name == "raise":
@@ -191,15 +213,6 @@ class Ranks:
         finally:
             done.set()
             thread.join()
-
-    def _broadcast(self, message: list[Any]) -> list[Any]:
-        frame = frame_of(message)
-        with reaching_ranks():
-            dist.broadcast(tensor_of(frame)[:HEAD_BYTES], ROOT_RANK, self.group)
-            if size_of(frame) > HEAD_BYTES:
-                frame = frame.ljust(size_of(frame))
-                dist.broadcast(tensor_of(frame)[HEAD_BYTES:], ROOT_RANK, self.group)
-        return list(value_of(frame))
 
     def _all_gather(self, frame: bytearray) -> list[bytearray]:
         frames = [bytearray(len(frame)) for _ in range(self.world_size)]

@@ -31,7 +31,7 @@ from learner_client.island.calls import Call, Calls
 from learner_client.island.carrier import IslandCarrier
 from learner_client.island.connections import to_text
 from learner_client.island.messages import Message
-from learner_client.island.ranks import ROOT_RANK
+from learner_client.island.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.inner_state import DisposableState, not_safetensors

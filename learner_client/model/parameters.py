@@ -239,7 +239,7 @@ class ModuleParameters:
                 target, weights = local_tensor(self.named[name])[index], self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
-        with self.replacement.own_write():
+        with self.replacement.own_write(self.named[name] for name, _ in regions):
             yield
             for target, weights, before, others in pending:
                 target.copy_(weights)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -62,9 +62,9 @@ class ReplacementCheck:
             self._expected = None
 
     @contextlib.contextmanager
-    def own_write(self) -> Iterator[None]:
-        """Accepts the changes that the block makes, but no earlier ones."""
-        if self._expected is None:
+    def own_write(self, parameters: Iterable[Tensor]) -> Iterator[None]:
+        """Accepts the changes that the block makes to some parameters, but no earlier ones."""
+        if self._expected is None or set(map(id, self._sampled)).isdisjoint(map(id, parameters)):
             yield
             return
         before, is_untouched = self._sample(), self._write_count == self._count_writes()

@@ -14,10 +14,8 @@ _SAMPLES_PER_DIMENSION: Final = 16
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the same memory outside autograd; of a DTensor, this rank's shard."""
-    if not hasattr(tensor, "to_local"):  # By its method, since importing DTensor is slow.
-        return tensor.detach()
-    with torch.no_grad():
-        local: torch.Tensor = tensor.to_local()
+    # DTensor is slow to import, and its to_local() is slow to call in every step.
+    local: torch.Tensor = getattr(tensor, "_local_tensor", tensor)
     return local.detach()
 
 

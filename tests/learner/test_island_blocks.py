@@ -20,7 +20,7 @@ from learner_client.island import transfers
 from learner_client.island.blocks import Holder, Run, Vector, placement_of
 from learner_client.island.calls import Call
 from learner_client.island.data_parallel import summed
-from learner_client.island.parts import parts_of
+from learner_client.island.parts import parts_of, relieve_root
 
 RANKS = range(4)
 
@@ -145,9 +145,18 @@ def test_ranks_take_turns_at_ranges_of_unequal_length():
     assert Vector([sharded_by_rows(5)]).with_nearest_owners(cuts) == cuts
 
 
+@pytest.mark.parametrize(
+    "slabs", [[12], [2, 2, 2, 2], [2, 4, 3, 3], [8, 14, 13, 13], [246, 252, 251, 251]]
+)
+def test_rank_0_carries_a_few_slabs_fewer(slabs):
+    owned = relieve_root(0, cut_fragment(0, sum(slabs) * SLAB, len(slabs)))
+    assert [x.num_elements / SLAB for x in owned] == slabs
+
+
 @given(st.integers(0, 9), st.integers(1, 40 * SLAB), st.integers(1, 9), st.integers(0, 5))
 def test_parts_are_whole_slabs_that_cover_a_fragment_once(fragment, size, num_ranks, num_shards):
-    parts = parts_of(fragment, cut_fragment(fragment, size, num_ranks), num_shards)
+    owned = relieve_root(fragment, cut_fragment(fragment, size, num_ranks))
+    parts = parts_of(fragment, owned, num_shards)
     assert [x.span.start for x in parts] + [size] == [0] + [x.span.stop for x in parts]
     assert all(x.span.start % SLAB == 0 < x.span.num_elements for x in parts)
     for _, group in itertools.groupby(parts, lambda x: x.span.shard):

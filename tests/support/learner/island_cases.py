@@ -395,17 +395,17 @@ def wait_long() -> int:
     """Rank 0 waits for two keep-alives. Returns how many this rank received."""
     ranks, received = Ranks(240), []
     ranks.timeout_s = 0.08  # shortens keep-alives; the groups keep their long timeout
-    broadcast = ranks._broadcast
+    send = ranks._star.send
 
-    def listen(message: list) -> list:
-        received.append(broadcast(message))
-        return received[-1]
+    def listen(message: list) -> None:
+        send(message)
+        received.append(message)
 
     def wait() -> None:
         while len(received) < 2:
             time.sleep(0.01)
 
-    ranks._broadcast = listen
+    ranks._star.send, ranks.orders["wait"] = listen, lambda: received.append(["wait"])
     ranks.on_root(wait, may_wait=True)
     return received.count(["wait"])
 

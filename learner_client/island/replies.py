@@ -1,0 +1,57 @@
+"""Collects the other ranks' replies to the calls of rank 0."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from concurrent.futures import Future
+from typing import Any, NamedTuple
+
+
+class _Pending(NamedTuple):
+    future: Future[list[Any]]
+    by_rank: dict[int, Any]
+    keep: object
+
+
+class Replies:
+    """The calls in flight, each of which waits for ``count`` replies. Thread-safe."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._lock = threading.Lock()
+        self._pending: dict[int, _Pending] = {}
+        self._failure: OSError | None = None
+
+    def expect(self, number: int, keep: object) -> Future[list[Any]]:
+        """Returns a call's replies in the order of the ranks, and refers to ``keep`` until then.
+
+        Raises:
+            OSError: a rank is lost. If that happens later, the future has the error.
+        """
+        future: Future[list[Any]] = Future()
+        future.set_running_or_notify_cancel()  # The ranks answer a cancelled call too.
+        with self._lock:
+            if self._failure is not None:
+                raise self._failure
+            if self._count:
+                self._pending[number] = _Pending(future, {}, keep)
+            else:
+                future.set_result([])
+        return future
+
+    def collect(self, arrivals: Iterable[tuple[int, Any]]) -> None:
+        """Takes each rank's pairs of a call's number and a reply, until a connection ends."""
+        try:
+            for rank, (number, reply) in arrivals:
+                by_rank = self._pending[number].by_rank
+                by_rank[rank] = reply
+                if len(by_rank) == self._count:
+                    self._pending.pop(number).future.set_result(
+                        [by_rank[x] for x in sorted(by_rank)]
+                    )
+        except OSError as error:
+            with self._lock:
+                self._failure = error
+            while self._pending:
+                self._pending.popitem()[1].future.set_exception(error)

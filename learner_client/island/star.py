@@ -1,0 +1,133 @@
+"""TCP connections from rank 0 to every other rank, which carry JSON values.
+
+gloo takes three packets and two threads for the smallest message, and rank 0 handles a dozen
+messages per rank and round. Tensors still travel over gloo.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import secrets
+import selectors
+import socket
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from learner_client.island.frames import LENGTH_BYTES, frame_of, size_of, value_of
+
+ROOT_RANK: Final = 0
+
+_TOKEN_BYTES: Final = 16
+_RANK_BYTES: Final = 4
+_HELLO_S: Final = 10.0
+_SIOCGIFADDR: Final = 0x8915
+
+
+class Star:
+    """One rank's connections. One thread at a time may send, and one may receive.
+
+    Creating it is a collective. Methods raise ``OSError`` once the other end has closed or died.
+
+    Args:
+        rank: this process's rank.
+        share: see ``Ranks.share``.
+        timeout_s: seconds to wait for another rank.
+    """
+
+    def __init__(self, rank: int, share: Callable[[Any], list[Any]], timeout_s: float) -> None:
+        self._sockets: dict[int, socket.socket] = {}
+        weakref.finalize(self, _close, self._sockets).atexit = False
+        if rank == ROOT_RANK:
+            with _listen() as server:
+                token = secrets.token_bytes(_TOKEN_BYTES)
+                world_size = len(share([*server.getsockname()[:2], token.hex()]))
+                self._accept(server, token, world_size - 1, time.monotonic() + timeout_s)
+        else:
+            host, port, text = share(None)[ROOT_RANK]
+            self._sockets[ROOT_RANK] = own = socket.create_connection((host, port), timeout_s)
+            own.sendall(bytes.fromhex(text) + rank.to_bytes(_RANK_BYTES))
+        for each in self._sockets.values():
+            each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            each.settimeout(timeout_s)
+
+    def send(self, value: object) -> None:
+        """Sends a value on all connections. A broken one does not stop the others."""
+        frame, failure = frame_of(value), None
+        for each in self._sockets.values():
+            try:
+                each.sendall(frame, socket.MSG_NOSIGNAL)
+            except OSError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+    def receive(self, rank: int) -> Any:  # noqa: ANN401 - any JSON value
+        """Returns the next value from a rank."""
+        head = _read(self._sockets[rank], LENGTH_BYTES)
+        return value_of(head + _read(self._sockets[rank], size_of(head) - LENGTH_BYTES))
+
+    def arrivals(self) -> Iterator[tuple[int, Any]]:
+        """Yields each value with its sender, and waits for the next without a timeout."""
+        with selectors.DefaultSelector() as selector:
+            for rank, each in self._sockets.items():
+                selector.register(each, selectors.EVENT_READ, rank)
+            while self._sockets:
+                for key, _ in selector.select():
+                    yield key.data, self.receive(key.data)
+
+    def disconnect(self) -> None:
+        """Fails the waits at both ends of all connections. Any thread may call it."""
+        for each in self._sockets.values():
+            with contextlib.suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self, server: socket.socket, token: bytes, count: int, deadline: float) -> None:
+        """Admits the ranks. Only they have the token, and any other caller is dropped."""
+        while len(self._sockets) < count:
+            server.settimeout(max(deadline - time.monotonic(), 1e-3))
+            with server.accept()[0] as caller, contextlib.suppress(OSError):
+                caller.settimeout(_HELLO_S)
+                hello = _read(caller, _TOKEN_BYTES + _RANK_BYTES)
+                if secrets.compare_digest(hello[:_TOKEN_BYTES], token):
+                    self._sockets[int.from_bytes(hello[_TOKEN_BYTES:])] = caller.dup()
+
+
+def _read(source: socket.socket, size: int) -> bytearray:
+    data = bytearray()
+    while len(data) < size:
+        if not (part := source.recv(size - len(data))):
+            raise ConnectionResetError("Connection closed by peer")
+        data += part
+    return data
+
+
+def _close(sockets: dict[int, socket.socket]) -> None:
+    for each in sockets.values():
+        each.close()
+
+
+def _listen() -> socket.socket:
+    """Listens on a free port of the address that gloo chooses, which all ranks can reach."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+    with contextlib.suppress(OSError):
+        host = _address_of(interface) if interface else socket.gethostname()
+        for family, *_, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM):
+            with contextlib.suppress(OSError):
+                return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+    return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+
+
+def _address_of(interface: str) -> str:
+    """Returns an interface's IPv4 address, or else an IPv6 address that is not link-local."""
+    with contextlib.suppress(OSError), socket.socket() as probe:
+        answer = fcntl.ioctl(probe, _SIOCGIFADDR, interface.encode().ljust(64, b"\0"))
+        return socket.inet_ntoa(answer[20:24])  # sin_addr in struct ifreq; see netdevice(7)
+    for address, *_, name in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
+        if name == interface and not address.startswith("fe80"):
+            return socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address))
+    raise OSError(f"{interface} has no address")
