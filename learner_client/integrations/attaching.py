@@ -13,18 +13,21 @@ import fcntl
 import functools
 import importlib
 import inspect
+import logging
 import os
 import urllib.parse
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import ModuleType
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import setting
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
+
+_LOG = logging.getLogger(__name__)
 
 _trained: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
@@ -39,7 +42,19 @@ def own_folder(folder: str | os.PathLike[str]) -> str:
     """Returns this learner's subfolder of a path or URL, unless the path already lies in one."""
     name = urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
     is_own = not name or name in PurePath(folder).parts
-    return os.fspath(folder) if is_own else os.path.join(folder, name)
+    return _writable(os.fspath(folder) if is_own else os.path.join(folder, name))
+
+
+def _writable(folder: str) -> str:
+    """Moves a folder from a read-only working directory, as in a container, to the run's."""
+    run_dir, path = os.environ.get(f"{ENV_PREFIX}RUN_DIR"), Path(os.path.abspath(folder))
+    if not run_dir or "://" in folder or not path.is_relative_to(Path.cwd()):
+        return folder
+    if os.access(next(filter(os.path.exists, (path, *path.parents))), os.W_OK):
+        return folder
+    moved = os.path.abspath(Path(run_dir, "outputs", path.relative_to(Path.cwd())))
+    _LOG.warning("%s is not writable, so the trainer writes to %s instead", path, moved)
+    return moved
 
 
 def splits_data() -> bool:
@@ -86,6 +101,7 @@ def attach_hugging_face(module: ModuleType) -> None:
     ) -> None:
         # All learners write to a folder that the script names itself, and at the same moment.
         is_writer = trainer.args.should_save
+        output_dir = output_dir and _writable(os.fspath(output_dir))
         with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
             save(trainer, output_dir, *args, **kwargs)
 

@@ -42,6 +42,26 @@ def test_a_trainer_gets_the_callback_only_while_it_trains_one_model(serve, tmp_p
     assert caught.value.reason is Reason.CONFIG_CONFLICT
 
 
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("output", "{0}/run/outputs/output/a"),
+        ("{0}", "{0}/run/outputs/a"),
+        ("run/mine", "run/mine/a"),
+        ("{0}/run/outputs/output/a", "{0}/run/outputs/output/a"),
+        ("/elsewhere", "/elsewhere/a"),
+        ("s3://bucket/run", "s3://bucket/run/a"),
+    ],
+)
+def test_folders_leave_a_read_only_working_directory(given, expected, tmp_path, monkeypatch):
+    (run_dir := tmp_path / "run").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(run_dir))
+    monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
+    monkeypatch.setattr("os.access", lambda path, _: path == run_dir)  # Modes do not bind root.
+    assert attaching.own_folder(given.format(tmp_path)) == expected.format(tmp_path)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize(
     ("integration", "libraries"),

@@ -1,7 +1,7 @@
 """Training scripts that know of no fleet: ``unchanged_script.py LIBRARY [fsdp]``.
 
-Each rank writes the samples that it trained on, and its final weights, to the working directory.
-A second model is trained afterwards, and the reason for which that fails is written down too.
+Each rank writes the samples that it trained on, and its final weights, to the working directory or
+to ``RESULTS``. It then trains a second model, and writes down the reason for which that fails.
 """
 
 import importlib
@@ -87,4 +87,4 @@ try:
 except Exception as error:
     result["second"] = error.reason.name
 name = f"{os.environ['DILOCO_LEARNER_ID']}.{os.environ.get('RANK', '0')}.json"
-Path(name).write_text(json.dumps(result))
+Path(os.environ.get("RESULTS", ""), name).write_text(json.dumps(result))

@@ -1,7 +1,8 @@
-"""`docker compose up` runs the README's train.py, or an island, from a user's image."""
+"""`docker compose up` runs the README's train.py, an island or a Trainer, from a user's image."""
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from pathlib import Path
@@ -11,6 +12,7 @@ import safetensors.numpy
 
 from learner_client import load_training_state
 from tests.deploy.containers.compose_fleet import (
+    ROOT,
     ComposeFleet,
     health,
     inspect,
@@ -18,7 +20,12 @@ from tests.deploy.containers.compose_fleet import (
     run,
     wait_for,
 )
-from tests.support.deploy.readme_image import COMMAND, SHAPES, build_readme_image
+from tests.support.deploy.readme_image import (
+    COMMAND,
+    SHAPES,
+    build_readme_image,
+    build_trainer_image,
+)
 from tests.support.fleet.island_script import ISLAND, ISLAND_SHAPES
 from tests.support.fleet.view import read_lines
 
@@ -76,3 +83,41 @@ def test_a_script_is_healthy_keeps_its_state_and_is_exported(tmp_path, command, 
         assert_kept_optimizer_state(tmp_path / f"metrics/{checkpoint.stem}.jsonl", checkpoint)
     model = safetensors.numpy.load_file(tmp_path / "model/model.safetensors")
     assert {name: tensor.shape for name, tensor in model.items()} == shapes
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("command", "num_ranks"),
+    [
+        (f"{COMMAND} transformers", 1),
+        ("torchrun --nproc-per-node=2 /app/train.py transformers fsdp", 2),
+    ],
+    ids=["process", "island"],
+)
+def test_an_unchanged_trainer_joins_with_its_own_data_and_folder(tmp_path, command, num_ranks):
+    image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("hf", "learner"))
+    build_trainer_image(image, base, (ROOT / "tests/extras/unchanged_script.py").read_text())
+    fleet = ComposeFleet(
+        LEARNER_IMAGE=image,
+        LEARNER_COMMAND=f"env RESULTS=/var/lib/diloco/run {command}",
+        LEARNER_INTEGRATION="huggingface",
+        PACE=0.1,
+        DILOCO_NUM_LEARNERS=2,
+        DILOCO_QUORUM=2,
+        DILOCO_TOTAL_GLOBAL_STEPS=6,
+    )
+    fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
+    fleet.compose("up", "--detach", "--no-build", "--scale=learner=1")
+    ending = [*fleet.containers("learner"), fleet.container("evaluator")]
+    wait_for("the run has ended", lambda: all(health(x) == "exited" for x in ending))
+    assert {(x["State"]["ExitCode"], x["RestartCount"]) for x in map(inspect, ending)} == {(0, 0)}
+
+    fleet.compose("cp", "evaluator:/var/lib/diloco/run/.", str(tmp_path))
+    model = safetensors.numpy.load_file(tmp_path / "model/model.safetensors")
+    exported = [model[x].tolist() for x in ("embedding.weight", "head.weight", "head.bias")]
+    shares = []
+    for folder in (tmp_path / "outputs/output").iterdir():
+        ranks = [json.loads(x.read_text()) for x in tmp_path.glob(f"{folder.name}.*.json")]
+        assert [x["weights"] for x in ranks] == [exported] * num_ranks
+        shares.append({sample % 2 for x in ranks for sample in x["seen"]})
+    assert sorted(shares, key=min) == [{0}, {1}]

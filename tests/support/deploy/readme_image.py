@@ -13,21 +13,29 @@ SHAPES = {"0.weight": (256, 16), "3.weight": (256, 128), "3.bias": (256,)}
 """The tensors of that script's model."""
 
 
-def _first_block(page: str, language: str) -> str:
+def _blocks(page: str, language: str) -> list[str]:
     text = (ROOT / page).read_text(encoding="utf-8")
-    return str(re.findall(rf"(?s)```{language}\n(.*?)```", text)[0])
+    return re.findall(rf"(?s)```{language}\n(.*?)```", text)
 
 
 def readme_script() -> str:
     """The README's train.py."""
-    return _first_block("README.md", "python")
+    return _blocks("README.md", "python")[0]
 
 
 def build_readme_image(name: str, base: str) -> None:
     """Builds an image of that name on top of a learner's image."""
-    recipe = _first_block("docs/launching.md", "dockerfile")
+    _build(name, base, _blocks("docs/launching.md", "dockerfile")[0], readme_script())
+
+
+def build_trainer_image(name: str, base: str, script: str) -> None:
+    """Builds an image with another script, and with the libraries that the manual installs."""
+    _build(name, base, "".join(_blocks("docs/launching.md", "dockerfile")), script)
+
+
+def _build(name: str, base: str, recipe: str, script: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "train.py").write_text(readme_script())
+        Path(folder, "train.py").write_text(script)
         Path(folder, "Dockerfile").write_text(recipe.replace("decoupled-diloco/learner:dev", base))
         command = ("docker", "buildx", "build", "--load", "--quiet", "--tag", name, folder)
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
