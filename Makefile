@@ -97,7 +97,7 @@ run: $(STAMP)
 	@$(BIN)/diloco run --pace $(PACE) $(ARGS)
 
 # At most two workers, because the tests start real processes. A file's tests stay together and in
-# order. Files start in the order set by tests/conftest.py, longest first.
+# order. Files start in the order set by conftest.py, longest first.
 # Plugins are listed because TORCH=existing would also load those of the surrounding Python.
 PYTEST_ENV := OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
 PYTEST := -m pytest -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesispytest \
@@ -259,7 +259,8 @@ proof-%: FORCE
 	@if [[ -z "$(filter $*,$(PROOFS))" ]]; then \
 		echo "error: no proof is called $*; there are: $(or $(PROOFS),none yet)" >&2; exit 64; fi
 	@$(MAKE) --silent --no-print-directory $(STAMP)
-	@$(BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS) \
+	@{ $(BIN)/python -m benchmarks.harness.provenance; \
+		$(BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS); } \
 		| tee benchmarks/proofs/$*$(if $(filter --shards,$(ARGS)),-shards).txt
 
 paper-%: FORCE

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from benchmarks.harness.provenance import provenance
 from diloco_fleet.report.plots import save_figure
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ def spread(values: Iterable[float], digits: int = 1) -> str:
 
 def publish(name: str, data: object, markdown: str, figure: Figure, kind: str = "paper") -> None:
     """Prints ``markdown`` and writes NAME.{json,md,png} into the folder for ``kind``."""
+    markdown = f"{markdown.rstrip()}\n\n{provenance()}\n"
     print(markdown)
     results = FOLDERS[kind]
     results.mkdir(exist_ok=True)

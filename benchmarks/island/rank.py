@@ -1,6 +1,6 @@
 """One rank of an FSDP2 job whose inner step is a sleep, as on a GPU. Needs nothing but torch.
 
-python -m benchmarks.island.rank ANSWERS SYSTEM HUB MILLIONS
+python -m benchmarks.island.rank ANSWERS SYSTEM HUB MILLIONS STEP_S
 
 It writes its figures as one line of JSON to the file ANSWERS, and waits to be killed.
 """
@@ -29,8 +29,6 @@ MEASURED_SYNCS: Final = 2
 _WIDTH: Final = 2048
 _STRIDE: Final = 12
 """A step moves every 12th matrix."""
-_STEP_S_PER_PARAMETER: Final = 1e-9
-_MIN_STEP_S: Final = 0.02
 
 
 class Member(Protocol):
@@ -56,36 +54,46 @@ def shards_of(model: nn.Module) -> list[torch.Tensor]:
     return [x.to_local().detach() for x in model.parameters() if isinstance(x, DTensor)]
 
 
-def measure(system: str, hub: str, millions: float) -> dict[str, float]:
-    """Returns peak bytes beyond the model per parameter, and CPU ns per parameter and full sync."""
+def measure(system: str, hub: str, millions: float, step_s: float) -> dict[str, float]:
+    """Returns peak bytes beyond the model per parameter, and CPU ns per parameter and full sync.
+
+    ``per_cent`` is the share of the loop's wall time inside ``step``.
+    """
     module = importlib.import_module(f"benchmarks.island.with_{system}")
     model = sharded_model(millions)
     size, shards = sum(x.numel() for x in model.parameters()), shards_of(model)
     noise = 1e-3 * torch.randn_like(shards[0])
     with_model = resident_memory(os.getpid())
     member: Member = module.Member(model, hub)
-    marks: dict[int, tuple[float, float]] = {}
-    training_s = in_step_s = 0.0
+    marks: dict[int, tuple[float, ...]] = {}
+    training_s = in_step_s = stalled_s = 0.0
     num_steps = 0
     while WARM_UP_SYNCS + MEASURED_SYNCS not in marks:
         began = time.thread_time()
         for shard in shards[num_steps % _STRIDE :: _STRIDE]:
             shard.add_(noise)
         training_s += time.thread_time() - began
-        time.sleep(max(size * _STEP_S_PER_PARAMETER, _MIN_STEP_S))
+        time.sleep(step_s)
         dist.barrier()  # Stands for the collectives of training, which keep ranks together.
-        began = time.thread_time()
+        began, entered = time.thread_time(), time.monotonic()
         num_syncs = member.step()
         in_step_s += time.thread_time() - began
+        stalled_s += time.monotonic() - entered
         num_steps += 1
-        marks.setdefault(num_syncs, (time.process_time() - training_s, in_step_s))
+        mark = time.process_time() - training_s, in_step_s, stalled_s, time.monotonic()
+        marks.setdefault(num_syncs, mark)
     first, last = marks[WARM_UP_SYNCS], marks[WARM_UP_SYNCS + MEASURED_SYNCS]
-    cpu, step = (1e9 * (b - a) / MEASURED_SYNCS / size for a, b in zip(first, last, strict=True))
-    return {"memory": (peak_memory(os.getpid()) - with_model) / size, "cpu": cpu, "step": step}
+    cpu_s, in_step_s, stalled_s, loop_s = (b - a for a, b in zip(first, last, strict=True))
+    return {
+        "memory": (peak_memory(os.getpid()) - with_model) / size,
+        "cpu": 1e9 * cpu_s / MEASURED_SYNCS / size,
+        "step": 1e9 * in_step_s / MEASURED_SYNCS / size,
+        "per_cent": 100 * stalled_s / loop_s,
+    }
 
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    figures = measure(sys.argv[2], sys.argv[3], float(sys.argv[4]))
+    figures = measure(sys.argv[2], sys.argv[3], float(sys.argv[4]), float(sys.argv[5]))
     Path(sys.argv[1]).write_text(json.dumps(figures) + "\n")
     input()

@@ -30,6 +30,8 @@ LABELS: Final = {
 }
 BOUNDS: Final = {"memory": 0.35, "cpu": 0.75, "step": 0.5}
 """For the busiest of `RANKS` ranks over a single rank."""
+_STEP_S_PER_MILLION: Final = 1e-3
+_MIN_STEP_S: Final = 0.02
 
 Figures = Mapping[str, float]
 Repeats = Sequence[Sequence[Figures]]
@@ -48,8 +50,11 @@ def start_hub(stack: ExitStack, folder: Path, system: str, programs: Path) -> tu
     return Process(stack, [*command, "--join_timeout_ms=100"], folder / "lighthouse"), address
 
 
-def measure(system: str, num_ranks: int, millions: float, environments: Path) -> list[Figures]:
+def measure(
+    system: str, num_ranks: int, millions: float, environments: Path, step_s: float | None = None
+) -> list[Figures]:
     """Runs one island beside its hub; returns the figures of each rank."""
+    step_s = step_s or max(millions * _STEP_S_PER_MILLION, _MIN_STEP_S)
     programs = environments / system / "bin"
     python = sys.executable if system == OURS else str(programs / "python")
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
@@ -57,7 +62,7 @@ def measure(system: str, num_ranks: int, millions: float, environments: Path) ->
         ranks = []
         for rank, variables in enumerate(rank_variables(num_ranks)):
             stem = Path(name, f"rank-{rank}")
-            arguments = f"{stem}.jsonl", system, address, str(millions)
+            arguments = f"{stem}.jsonl", system, address, str(millions), str(step_s)
             command = [python, "-m", "benchmarks.island.rank", *arguments]
             ranks.append(Process(stack, command, stem, variables))
         wait_for(lambda: all(x.answers() for x in ranks), [hub, *ranks])

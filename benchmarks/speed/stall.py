@@ -1,4 +1,4 @@
-"""The share of a training loop that `Learner.step` takes, on a fast, a slow and a dead link."""
+"""The share of a loop that `step` takes: on a fast, slow or dead link, and in an island."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import torch
 
 from benchmarks.harness.output import publish
 from benchmarks.load.processes import Synchronizer
+from benchmarks.speed import island
 from benchmarks.speed.measuring import Goal, bars, goals_table
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.rpc.channel import tune_allocator
@@ -105,13 +106,17 @@ def main(millions: float, steps: int, step_s: float) -> None:
         for name, x in seen.items()
     ]
     shares = {name: x.per_cent for name, x in seen.items()}
+    ranks = island.measure(island.OURS, 2, millions, Path(), step_s)
+    in_island = max(x["per_cent"] for x in ranks)
     parts = [
         f"{millions:g}M parameters, H = P = {FRAGMENTS}, {TURNS} x {steps} steps of {step_s:g} s.",
         markdown_table(["", "median call, ms", "p99, ms", "updates per step"], rows),
         goals_table([Goal(f"% of the loop: {name}", x, 1.0) for name, x in shares.items()]),
+        f"An FSDP2 island of two ranks spends {in_island:.2f} % of its loop in `step`.",
     ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     data = {"millions": millions, "step_s": step_s, **{k: asdict(x) for k, x in seen.items()}}
+    data["island"] = ranks
     publish("stall", data, markdown, bars("% of the loop in learner.step", shares), kind="bench")
 
 
