@@ -1,0 +1,164 @@
+"""Runs a user's script for an hour under random faults, beside an undisturbed twin.
+
+Each fleet is a `diloco run` with an island, a single process, two shards, a standby and snapshots.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import click
+import torch
+
+from benchmarks.harness.process import DILOCO, Process, check_running, wait_for
+from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens
+from benchmarks.soak import train, usage
+from benchmarks.soak.faults import scenario_text
+from decoupled_diloco.errors import DilocoError
+from diloco_fleet.report.records import Evaluation, last_round, read_metrics
+from diloco_fleet.report.text import markdown_table
+from diloco_fleet.run_files import RunFiles, read_fleet
+from learner_client import load_published
+
+FLAGS: Final = (
+    *("--learners=2", "--standby", "--shards=2", "--snapshot-every=50", "--pace=0.2"),
+    *("--num-fragments=4", "--sync-interval=16", "--strategy=balanced", "--device=cpu"),
+    "--global-steps=0",
+)
+_SAMPLE_S: Final = 5.0
+_SAMPLES_PER_EVALUATION: Final = 4
+
+
+class Fleet:
+    """One `diloco run`, and what has been seen of it."""
+
+    def __init__(self, stack: ExitStack, root: Path) -> None:
+        self.name, self.files = root.name, RunFiles(root)
+        command = [
+            *DILOCO,
+            "run",
+            f"--run-dir={root}",
+            *FLAGS,
+            "--",
+            sys.executable,
+            train.__file__,
+        ]
+        unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
+        self.process = Process(stack, command, root, {"GLOO_SOCKET_IFNAME": "lo", **unset})
+        stack.callback(self.process.stop)
+        self.samples: list[usage.Usage] = []
+        self._evaluations: list[Evaluation] = []
+        self._model, (_, self._held_out) = train.Model(), train.read_samples()
+
+    def evaluate(self) -> bool:
+        """Measures the published model's held-out loss. Returns False while no leader serves."""
+        try:
+            step = load_published(self._model, read_fleet(self.files.fleet).address, timeout_s=2)
+        except DilocoError:
+            return False
+        with torch.no_grad():
+            loss = self._model(self._held_out).item()
+        self._evaluations.append(Evaluation(time=time.time(), global_step=step, loss=loss))
+        return True
+
+    def curve(self) -> list[tuple[float, float]]:
+        """Returns pairs of trained tokens, including lost ones, and the held-out loss."""
+        metrics = read_metrics(self.files.metrics)
+        return loss_by_tokens(replace(metrics, evaluations=tuple(self._evaluations)))
+
+    def count(self, kind: str) -> int:
+        """Returns the number of events of a kind in all journals."""
+        metrics = read_metrics(self.files.metrics)
+        return sum(len(metrics.marks_of(name, kind)) for name in metrics.marks)
+
+
+def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
+    """Samples both fleets until the experiment has ended."""
+    fleets = disturbed, calm
+    while not chaos.has_ended():
+        check_running([x.process for x in fleets])
+        for fleet in fleets:
+            # Restarts would hide a leak in one process, and failovers move usage between them.
+            fleet.samples.append(usage.measure(fleet.files, by_process=fleet is calm))
+            if len(fleet.samples) % _SAMPLES_PER_EVALUATION == 1:
+                fleet.evaluate()
+        time.sleep(_SAMPLE_S)
+    for fleet in fleets:
+        wait_for(fleet.evaluate, [fleet.process])
+
+
+def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
+    """Prints the usage. Returns each claim, and whether it holds."""
+    rows = [
+        [fleet.name, *key, f"{third:.0f}", f"{fourth:.0f}"]
+        for fleet in (disturbed, calm)
+        for key, (third, fourth) in usage.levels(fleet.samples).items()
+    ]
+    print(markdown_table(["fleet", "median", "of", "third quarter", "fourth quarter"], rows))
+    growing = [(x.name, *key) for x in (disturbed, calm) for key in usage.growing(x.samples)]
+    curves = {"storm": disturbed.curve(), "undisturbed": calm.curve()}
+    tokens = min(points[-1][0] for points in curves.values())
+    losses = {name: loss_at(points, tokens) for name, points in curves.items()}
+    chaos, num_snapshots = json.loads(result.read_text()), disturbed.count("snapshot")
+    num_recovered = sum(x is not None for x in chaos["recovery_s"].values())
+    num_restarts = sum(x.restarts for x in read_fleet(calm.files.fleet).processes)
+    return {
+        f"{chaos['rounds_lost']} of {chaos['rounds']} rounds were lost": chaos["rounds_lost"] == 0,
+        f"the fleet recovered by itself from {num_recovered} of {len(chaos['strikes'])} faults, "
+        "each in time, and no other process ended": chaos["verdict"] == "passed",
+        f"it completed {num_snapshots} snapshots": num_snapshots > 0,
+        f"the undisturbed fleet had {num_restarts} restarts": num_restarts == 0,
+        f"{growing or 'nothing'} grew by more than {usage.MAX_GROWTH - 1:.0%}": not growing,
+        f"after {tokens:,.0f} tokens, the held-out loss is {losses['storm']:.4f} against "
+        f"{losses['undisturbed']:.4f}, or {excess([losses]):+.2%}": is_within([losses]),
+    }
+
+
+@click.command(help=__doc__)
+@click.option("--minutes", type=click.FloatRange(2, 480), default=60.0, show_default=True)
+@click.option(
+    "--every-s",
+    type=click.FloatRange(10, 120),
+    default=60.0,
+    show_default=True,
+    help="Mean seconds between two faults.",
+)
+@click.option("--seed", default=0, show_default=True, help="Chooses the faults and their times.")
+@click.option("--keep", type=click.Path(path_type=Path), help="A new folder that keeps both runs.")
+def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
+    """Runs the proof. Exits with 1 if a claim does not hold."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    torch.set_num_threads(1)
+    print(f"{minutes:g} minutes with a fault every {every_s:g} s: diloco run {' '.join(FLAGS)}\n")
+    with ExitStack() as stack:
+        folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()
+        folder.mkdir(parents=True, exist_ok=True)
+        disturbed, calm = fleets = [Fleet(stack, folder / x) for x in ("disturbed", "undisturbed")]
+        processes = [x.process for x in fleets]
+        wait_for(lambda: all(last_round(x.files.metrics) for x in fleets), processes)
+        scenario, out = folder / "soak.toml", folder / "chaos"
+        scenario.write_text(scenario_text(60 * minutes, every_s, seed))
+        flags = f"--attach={disturbed.files.root}", f"--out={out}"
+        chaos = Process(stack, [*DILOCO, "chaos", "run", str(scenario), *flags], out)
+        stack.callback(chaos.stop)  # It thaws what it has frozen.
+        observe(disturbed, calm, chaos)
+        if not (out / "chaos.md").exists():
+            raise click.ClickException(f"the experiment has no result\n{chaos.last_words()}")
+        print((out / "chaos.md").read_text())
+        claims = judge(disturbed, calm, out / "chaos.json")
+    for claim, holds in claims.items():
+        print("holds: " if holds else "MISSED:", claim)
+    sys.exit(not all(claims.values()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The script, the faults and the measurements of `make proof-soak`."""

@@ -1,0 +1,35 @@
+"""Draws the chaos scenario of the soak."""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from decoupled_diloco.config.fields import toml_value
+
+_TARGETS: Final = (
+    *("learner-0", "learner-1", "the leader", "the follower"),
+    *("a shard of the leader", "a shard of the follower", "redis"),
+)
+FAULTS: Final[tuple[dict[str, object], ...]] = (
+    *({"fault": kind, "who": who} for kind in ("kill", "restart") for who in _TARGETS),
+    *({"fault": "freeze", "who": who, "duration_s": 10} for who in _TARGETS),
+    {"fault": "kill", "who": "every learner"},
+    {"fault": "redis-empty"},
+)
+
+
+def scenario_text(seconds: float, every_s: float, seed: int) -> str:
+    """Returns a scenario with one fault in the first half of each interval, as TOML.
+
+    The faults come in random order, and none recurs before all others have had their turn.
+    """
+    chance, waiting = random.Random(seed), list[dict[str, object]]()
+    lines = ['about = "Any process fails, again and again."', f"duration_s = {seconds}"]
+    lines += ["settle_s = 120", "[steady]", "rounds_lost = 0", "crashes = 0"]
+    for interval in range(int(seconds // every_s)):
+        waiting = waiting or chance.sample(FAULTS, len(FAULTS))
+        at_s = round(every_s * (interval + chance.random() / 2), 1)
+        fault = waiting.pop() | {"at_s": (at_s,), "recovery_s": 120}
+        lines += ["[[faults]]", *(f"{key} = {toml_value(x)}" for key, x in fault.items())]
+    return "\n".join(lines) + "\n"
