@@ -15,6 +15,9 @@ pytest_plugins = ["tests.support.forking.plugin", "tests.support.temporary_files
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# At the default of 700 allocations, the garbage collector takes a tenth of the tests' CPU time.
+gc.set_threshold(10_000)
+
 # Under nohup, the launchers that tests start would inherit an ignored SIGHUP, but not a handler.
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)

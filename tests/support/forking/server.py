@@ -32,6 +32,7 @@ def main() -> NoReturn:
     for name in _PRELOADED:
         importlib.import_module(name)
     gc.freeze()  # Otherwise each fork's collections would copy the modules' pages.
+    gc.set_threshold(10_000)  # as in conftest.py
     gc.enable()
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.send(b"!")
