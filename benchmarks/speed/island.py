@@ -90,7 +90,7 @@ def report(seen: Mapping[str, Mapping[int, Repeats]]) -> tuple[str, list[Goal]]:
 
 @click.command(help=__doc__)
 @click.option("--millions", type=click.FloatRange(1), default=300.0, help="Parameters.")
-@click.option("--repeats", type=click.IntRange(1), default=3, help="Runs of each island.")
+@click.option("--repeats", type=click.IntRange(1), default=5, help="Runs of our islands.")
 @click.option("--torchft/--no-torchft", default=True, help="Measure torchft's DiLoCo too.")
 @click.option("--write/--no-write", default=True, help="Write the results, or only print them.")
 @environments_option
@@ -101,8 +101,8 @@ def main(millions: float, repeats: int, environments: Path, *, torchft: bool, wr
     seen: dict[str, dict[int, list[list[Figures]]]] = {
         system: {1: [], RANKS: []} for system in ((OURS, TORCHFT) if torchft else (OURS,))
     }
-    for _ in range(repeats):
-        for system, by_ranks in seen.items():
+    for system, by_ranks in seen.items():
+        for _ in range(repeats if system == OURS else 1):  # Only ours is judged.
             for count, found in by_ranks.items():
                 found.append(measure(system, count, millions, environments))
     table, goals = report(seen)

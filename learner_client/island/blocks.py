@@ -11,6 +11,7 @@ import bisect
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from math import prod
 from typing import Final, NamedTuple
 
@@ -186,6 +187,12 @@ def volume(box: Box) -> int:
     return prod(stop - start for start, stop in box)
 
 
+@lru_cache(maxsize=4096)
+def dense_strides(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Returns the strides of a contiguous tensor, in elements."""
+    return tuple(prod(shape[dim + 1 :]) for dim in range(len(shape)))
+
+
 def all_of(blocks: Blocks) -> list[Block]:
     """Returns the blocks of all ranks, in order."""
     return [block for each in blocks.values() for block in each]
@@ -200,7 +207,7 @@ def _blocks_of(
 ) -> Iterator[tuple[Block, Sequence[Holder]]]:
     """Yields the nameless blocks of a run at position ``at`` that lie in a range."""
     shape = tuple(b - a for a, b in run.box)
-    strides = tuple(prod(shape[dim + 1 :]) for dim in range(len(shape)))
+    strides = dense_strides(shape)
     for inner in _boxes_between(shape, max(start - at, 0), min(stop - at, prod(shape))):
         cut = [(a + first, b + first) for (a, b), (first, _) in zip(inner, run.box, strict=True)]
         for held, holders in run.placement.items():

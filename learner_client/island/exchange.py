@@ -21,7 +21,7 @@ from learner_client.island.calls import Call, Calls
 from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.parameters import ModuleParameters
+from learner_client.model.parameters import ModuleParameters, copy_all
 from learner_client.model.side_stream import HostCopy, slabs_of
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
@@ -73,9 +73,11 @@ class FragmentExchange:
                 self._shares[number] = side.to_host(transfers.pack(routing.reads, weights, flat))
                 return
             flat, vector = host_vector(transfers.size_of(travelling.reads)), None
+            pairs = transfers.in_flat(travelling.reads, weights, flat)
             if own := routing.reads.get(self._rank):
-                vector = transfers.read_into_range(own, weights, host_vector(routing.size))
-            self._shares[number] = transfers.pack(travelling.reads, weights, flat), vector
+                pairs += transfers.in_range(own, weights, vector := host_vector(routing.size))
+            copy_all(pairs)
+            self._shares[number] = flat, vector
 
     def write(self, fragment: int, number: int) -> None:
         """Writes the blocks that `spread` has brought into the model."""
@@ -90,8 +92,9 @@ class FragmentExchange:
                 return
             flat, vector = staged
             with self._own.overwriting(fragment, regions):
-                transfers.unpack(travelling.writes, weights, flat)
-                transfers.write_from_range(routing.writes.get(self._rank, ()), weights, vector)
+                pairs = transfers.in_flat(travelling.writes, weights, flat)
+                pairs += transfers.in_range(routing.writes.get(self._rank, ()), weights, vector)
+                copy_all((held, published) for published, held in pairs)
 
     # -- in jobs ---------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from learner_client.island.calls import Calls
 from learner_client.island.checkpoints import IslandState
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
-from learner_client.island.data_parallel import Batches, find_batches, summed
+from learner_client.island.data_parallel import Batches, Step, find_batches, summed
 from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
@@ -223,26 +223,30 @@ class Island(Batching):
             None if num_samples is None else int(num_samples),
         )
         self._watchdog.on_step()
-        (tokens, mean_loss, samples), is_terminated = self._ranks.reduce(
-            "step",
-            (own, termination.is_requested()),
-            lambda rows: (summed([x for x, _ in rows], self._batches), any(x for _, x in rows)),
-        )
-        # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
-        if is_terminated:
-            termination.request()
-
-        def step() -> None:
-            self._root_learner.step(num_tokens=tokens, loss=mean_loss, num_samples=samples)
-
+        self._parameters.settle()
         self._is_in_step = True
-        self._together(step, may_wait=False)
-        self._is_in_step = False
+        try:
+            is_terminated, state = self._ranks.reduce(
+                "step", (own, termination.is_requested()), self._step_on_root
+            )
+        finally:
+            self._is_in_step = False
+        self._take_state(state)
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
         self._stepped_at = now
         if is_terminated:
+            termination.request()
             self._termination.end_loop()
+
+    def _step_on_root(self, steps: Sequence[tuple[Step, bool]]) -> tuple[bool, dict[str, Any]]:
+        """Takes each rank's step and whether it got SIGTERM. Returns if any did, and the state."""
+        tokens, loss, samples = summed([step for step, _ in steps], self._batches)
+        # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
+        if is_terminated := any(is_requested for _, is_requested in steps):
+            termination.request()
+        self._root_learner.step(num_tokens=tokens, loss=loss, num_samples=samples)
+        return is_terminated, _state_of(self._root_learner, self._versions)
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -414,18 +418,21 @@ class Island(Batching):
         # A checkpoint is captured before the ranks learn the new local step.
         return self.local_step + self._is_in_step
 
-    def _together(self, work: Callable[[], T], *, may_wait: bool = True) -> T:
+    def _together(self, work: Callable[[], T]) -> T:
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
         self._parameters.settle()
         result, state = self._ranks.on_root(
-            lambda: (work(), _state_of(self._root_learner, self._versions)), may_wait=may_wait
+            lambda: (work(), _state_of(self._root_learner, self._versions)), may_wait=True
         )
+        self._take_state(state)
+        return result
+
+    def _take_state(self, state: Mapping[str, Any]) -> None:
         self._state |= state
         self._versions |= {p: _version(*row) for p, *row in state["status"]["versions"]}
         if self._training is not None:
             self._training.finish_restore()  # Only after the join, and before the schedule moves.
         self._schedule.follow(self.global_step)
-        return result
 
     @property
     def _root_learner(self) -> Learner:

@@ -104,7 +104,10 @@ class Ranks:
         self.reduce(call, None, len)
 
     def reduce(self, call: str, value: T, combine: Callable[[list[T]], R]) -> R:
-        """Like `meet`, and returns what rank 0 makes of every rank's JSON value."""
+        """Like `meet`, and returns what rank 0 makes of every rank's JSON value.
+
+        ``combine`` runs inside `on_root`, so it may send commands.
+        """
 
         def gather() -> R:
             with reaching_ranks():

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from learner_client.island.blocks import Block, Blocks, Routing, all_of
+from learner_client.island.blocks import Block, Blocks, Routing, all_of, dense_strides
 from learner_client.island.calls import Call
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import copy_all
@@ -25,28 +25,26 @@ def size_of(blocks: Blocks) -> int:
     return sum(block.num_elements for block in all_of(blocks))
 
 
+def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
+    """Returns each block as a view of a flat vector, and as a view of its local tensor."""
+    own = all_of(blocks)
+    return list(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
+
+
+def in_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
+    """Like `in_flat`, for the blocks' places in a range."""
+    return [(x.within(vector), local(x.name)[x.region]) for x in blocks]
+
+
 def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
     """Copies blocks of the local tensors into a flat vector, and returns that."""
-    own = all_of(blocks)
-    copy_all(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
+    copy_all(in_flat(blocks, local, flat))
     return flat
 
 
 def unpack(blocks: Blocks, local: Local, flat: Tensor) -> None:
     """Undoes `pack`."""
-    own = all_of(blocks)
-    copy_all(zip((local(x.name)[x.region] for x in own), _cut(flat, own), strict=True))
-
-
-def read_into_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> Tensor:
-    """Copies blocks of the local tensors to their places in a range, and returns that."""
-    copy_all((x.within(vector), local(x.name)[x.region]) for x in blocks)
-    return vector
-
-
-def write_from_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> None:
-    """Undoes `read_into_range`."""
-    copy_all((local(x.name)[x.region], x.within(vector)) for x in blocks)
+    copy_all((held, packed) for packed, held in in_flat(blocks, local, flat))
 
 
 def gather(
@@ -101,8 +99,11 @@ def _by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
 
 
 def _cut(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
-    parts = torch.split_with_sizes(flat, [x.num_elements for x in blocks])
-    return [part.view(x.shape) for part, x in zip(parts, blocks, strict=True)]
+    views, at = [], flat.storage_offset()
+    for block in blocks:
+        views.append(flat.as_strided(block.shape, dense_strides(block.shape), at))
+        at += block.num_elements
+    return views
 
 
 def _is_in_order(blocks: Sequence[Block]) -> bool:

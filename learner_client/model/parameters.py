@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol, runtime_checkable
 
-import numpy as np
 import torch
 from torch import nn
 from torch.optim import LBFGS, Optimizer
@@ -40,6 +39,8 @@ _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 _ROUNDED_AT_ONCE: Final = 1 << 17
 """Elements that `_round` converts at a time, so that they stay in the cache between its copies."""
 
+_ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
+"""Longer than any tensor. ctypes would otherwise create a type for each length."""
 _MIN_STREAMED: Final = 1 << 18
 """Elements from which a copy gains by bypassing the cache."""
 
@@ -333,14 +334,18 @@ def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> Non
 def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
     alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    streamed = []
     for target, source in pairs:
         if _is_streamed(target) and _is_streamed(source):
-            kernels.copy(_memory_of(source), _memory_of(target))
+            streamed.append((_memory_of(source), _memory_of(target), source, target))
             torch.autograd.graph.increment_version(target)
             continue
         targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
         targets.append(target)
         sources.append(source)
+    # These run back to back, because each evicts the interpreter from the processor's caches.
+    for read, written, *_owners in streamed:
+        kernels.copy(read, written)
     for targets, sources in alike.values():
         torch._foreach_copy_(targets, sources)
 
@@ -358,10 +363,9 @@ def _is_streamed(tensor: torch.Tensor) -> bool:
     )
 
 
-def _memory_of(tensor: torch.Tensor) -> kernels.Floats:
+def _memory_of(tensor: torch.Tensor) -> memoryview:
     """Borrows a streamed tensor's memory. ``numpy()`` would forbid resizing its storage forever."""
-    values = (ctypes.c_float * tensor.numel()).from_address(tensor.data_ptr())
-    return np.frombuffer(memoryview(values), dtype=np.float32)
+    return memoryview(_ANY_BYTES.from_address(tensor.data_ptr()))[: tensor.nbytes]
 
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:
