@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+import statistics
 from pathlib import Path
 
 import pytest
 
-from benchmarks.speed.island import LABELS, OURS, RANKS, TORCHFT, measure, report
+from benchmarks.harness.output import FOLDERS
+from benchmarks.speed.island import LABELS, OURS, RANKS, TORCHFT, busiest, measure, report
+from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE
 
 
 @pytest.mark.parametrize(("key", "bound"), [("memory", 0.35), ("cpu", 0.75), ("step", 0.5)])
@@ -20,6 +24,13 @@ def test_one_busy_rank_misses_its_goal(key, bound):
         }
     )
     assert [max(x.values) > x.bound for x in goals] == [x == key for x in LABELS]
+
+
+def test_the_planner_has_the_published_costs():
+    seen = json.loads((FOLDERS["bench"] / "island.json").read_text())[OURS]
+    for key, alone, exchange in zip(("memory", "cpu"), ALONE, EXCHANGE, strict=True):
+        one, many = (statistics.median(busiest(seen[str(x)], key)) for x in (1, RANKS))
+        assert (alone, (alone + exchange) / RANKS) == pytest.approx((one, many), rel=0.05)
 
 
 @pytest.mark.release

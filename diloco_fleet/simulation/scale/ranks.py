@@ -21,10 +21,10 @@ class UnitCost(NamedTuple):
     cpu_ns: float
 
 
-ALONE: Final = UnitCost(memory_bytes=5.6, cpu_ns=4.5)
+ALONE: Final = UnitCost(memory_bytes=5.0, cpu_ns=3.8)
 """A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`."""
 
-EXCHANGE: Final = UnitCost(memory_bytes=0.3, cpu_ns=5.4)
+EXCHANGE: Final = UnitCost(memory_bytes=1.4, cpu_ns=6.9)
 """What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
 
 MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
