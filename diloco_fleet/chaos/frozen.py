@@ -9,14 +9,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
-_GUARD: Final = """
-import signal, sys
-sys.stdin.read()
-try:
-    signal.pidfd_send_signal(int(sys.argv[1]), signal.SIGCONT)
-except ProcessLookupError:
-    pass
-"""
+from diloco_fleet.chaos import pidfd
+
 _END_S: Final = 10.0
 
 
@@ -37,7 +31,7 @@ class Frozen:
         self._process = os.dup(process)
         try:
             self._guard = subprocess.Popen(
-                [sys.executable, "-ISc", _GUARD, str(self._process)],
+                [sys.executable, "-IS", pidfd.__file__, str(self._process)],
                 stdin=subprocess.PIPE,
                 pass_fds=[self._process],
                 start_new_session=True,
@@ -46,7 +40,7 @@ class Frozen:
             os.close(self._process)
             raise
         try:
-            signal.pidfd_send_signal(self._process, signal.SIGSTOP)
+            pidfd.send_signal(self._process, signal.SIGSTOP)
         except OSError:
             self._dismiss()
             raise
@@ -59,7 +53,7 @@ class Frozen:
             TimeoutExpired: the guard did not exit. The call may be retried.
         """
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._process, signal.SIGCONT)
+            pidfd.send_signal(self._process, signal.SIGCONT)
         self._dismiss()
 
     def _dismiss(self) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from diloco_fleet.chaos import pidfd
 
 _PROCESSES: Final = Path("/proc")
 _COMMAND_S: Final = 20.0
@@ -73,11 +74,11 @@ class Host:
             DilocoError: TARGET_NOT_FOUND, FAULT_IMPOSSIBLE without permission.
         """
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd.open_process(pid)
             try:
                 if not self.owns(pid, container_id):
                     raise ProcessLookupError
-                signal.pidfd_send_signal(descriptor, number)
+                pidfd.send_signal(descriptor, number)
             finally:
                 os.close(descriptor)
         except ProcessLookupError as error:

@@ -14,6 +14,7 @@ from redis import Redis, RedisError
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.processes import descendants, parent_of
+from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink
@@ -89,7 +90,7 @@ def open_child(pid: int, parent_pid: int) -> Iterator[int]:
     Raises:
         ProcessLookupError: the process is gone or has another parent.
     """
-    descriptor = os.pidfd_open(pid)
+    descriptor = pidfd.open_process(pid)
     try:
         # The pid cannot go to another process while the descriptor is open and it is alive.
         parent = parent_of(pid)
@@ -130,7 +131,7 @@ class ProcessFaults:
         if fault.fault in _SIGNALS:
             for name in names:
                 with self._open(name) as process:
-                    signal.pidfd_send_signal(process, _SIGNALS[fault.fault])
+                    pidfd.send_signal(process, _SIGNALS[fault.fault])
         elif fault.fault is FaultKind.FREEZE:
             for name in names:
                 self._freeze(number, name)
@@ -219,7 +220,7 @@ class ProcessFaults:
         for name in [who for x, who in triggered.items() if number in {None, x}]:
             # A process that has exited needs no signal.
             with suppress(DilocoError):
-                self._each_in_tree(name, lambda x: signal.pidfd_send_signal(x, signal.SIGCONT))
+                self._each_in_tree(name, lambda x: pidfd.send_signal(x, signal.SIGCONT))
 
     def _store_of(self, name: str) -> Path:
         number = name.rpartition("-")[2]

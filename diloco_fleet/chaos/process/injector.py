@@ -7,7 +7,6 @@ directory and has no proxies, so only its processes can be targets.
 from __future__ import annotations
 
 import re
-import signal
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.injector import Injector, injections_at_points
 from diloco_fleet.chaos.process.faults import (
@@ -289,7 +289,7 @@ class RunningFleet:
         for pid in filter(None, self.pids().values()):
             try:
                 with open_child(pid, self.parent_pid) as process:
-                    signal.pidfd_send_signal(process, 0)
+                    pidfd.send_signal(process, 0)
             except ProcessLookupError:
                 continue
             except PermissionError:

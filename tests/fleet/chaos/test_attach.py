@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from decoupled_diloco.errors import EXIT_USAGE, Reason, UsageError
+from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.process.injector import AttachedInjector
@@ -147,7 +148,7 @@ def test_processes_of_another_user_are_refused(
     def refuse(*_: object) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(signal, "pidfd_send_signal", refuse)
+    monkeypatch.setattr(pidfd, "send_signal", refuse)
     with hold_run(files):
         assert "another user" in AttachedInjector(files).refusal(FREEZE)
 

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from decoupled_diloco.errors import DilocoError
+from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
 from diloco_fleet.chaos.process import own_fleet
@@ -88,7 +89,8 @@ def test_frozen_process_resumes_if_the_injector_is_killed(tmp_path: Path) -> Non
     script = (
         "import os, sys, time\n"
         "from diloco_fleet.chaos.frozen import Frozen\n"
-        "frozen = Frozen(os.pidfd_open(int(sys.argv[1])))\n"
+        "from diloco_fleet.chaos import pidfd\n"
+        "frozen = Frozen(pidfd.open_process(int(sys.argv[1])))\n"
         "time.sleep(600)\n"
     )
     injector = subprocess.Popen([sys.executable, "-c", script, str(victim)])
@@ -106,9 +108,9 @@ def test_failed_freeze_leaves_no_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(1, "Operation not permitted")
 
-    process = os.pidfd_open(os.getpid())
+    process = pidfd.open_process(os.getpid())
     before = os.listdir("/proc/self/fd")
-    monkeypatch.setattr(signal, "pidfd_send_signal", refuse)
+    monkeypatch.setattr(pidfd, "send_signal", refuse)
     with pytest.raises(PermissionError):
         Frozen(process)
     assert os.listdir("/proc/self/fd") == before

@@ -11,6 +11,7 @@ import subprocess
 import threading
 from pathlib import Path
 
+from diloco_fleet.chaos import pidfd
 from tests.deploy.k8s.cluster import wait_for
 from tests.support.clusters import images
 from tests.support.clusters.control_plane import ControlPlane
@@ -107,9 +108,9 @@ class Node:
             if self._pid is None:
                 return
             run("ip", "link", "delete", self.name)
-            init, self._pid = os.pidfd_open(self._pid), None
+            init, self._pid = pidfd.open_process(self._pid), None
             self._running.callback(os.close, init)
-            signal.pidfd_send_signal(init, signal.SIGKILL)
+            pidfd.send_signal(init, signal.SIGKILL)
             assert select.select([init], [], [], 60)[0], f"{self.name} has ended"
             # The next kubelet would spend seconds on each cgroup of a dead container.
             cgroups = Path("/sys/fs/cgroup").glob(f"*{self._cgroup}")
