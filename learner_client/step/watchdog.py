@@ -120,7 +120,13 @@ class Watchdog:
         top = sys._current_frames().get(self._thread_id)
         frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
         before, self._position = self._position, [(id(x), x.f_lasti) for x in frames]
-        return before != self._position and any(x.f_code is _MODULE_CALL for x in frames)
+        call = next((x for x in frames if x.f_code is _MODULE_CALL), None)
+        if call is None:
+            return False
+        # The next pass may reuse the addresses of these frames, and holding them would keep their
+        # tensors alive. A flag that only debuggers read therefore marks this call as seen.
+        is_new, call.f_trace_lines = call.f_trace_lines, False
+        return is_new or before != self._position
 
     def _log_stacks(self, idle_s: float) -> None:
         names = {x.ident: x.name for x in threading.enumerate()}

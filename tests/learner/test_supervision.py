@@ -99,6 +99,7 @@ with Learner(model):
 
 def test_the_step_timeout_ends_a_hang_but_no_evaluation_or_pause(run, capfd):
     script = """
+model(torch.zeros(20, 2))  # The first pass reads its kernels from disk.
 with Learner(model) as learner:
     step()
     end = time.monotonic() + 3
