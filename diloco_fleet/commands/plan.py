@@ -175,6 +175,11 @@ def _table(options: Sequence[Option], best: Option | None) -> Table:
 
 
 def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -> str:
+    if best is None and all(x.objection.startswith("ranks lack") for x in options):
+        return (
+            "Nothing is recommended, because the ranks cannot sustain any option.\n"
+            "Try more --ranks, a higher -H, or more of what the last column says that they lack."
+        )
     if best is None:
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "

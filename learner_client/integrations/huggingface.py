@@ -95,6 +95,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
         if args.include_num_input_tokens_seen == "no":
             args.include_num_input_tokens_seen = "non_padding"
+            logging.getLogger("transformers.trainer").addFilter(_is_not_about_padding)
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
         optimizer = kwargs["optimizer"]
@@ -208,3 +209,8 @@ def _hides_parameters(args: TrainingArguments, model: Any) -> bool:
 
 def _conflict(message: str) -> UsageError:
     return UsageError(Reason.CONFIG_CONFLICT, message)
+
+
+def _is_not_about_padding(record: logging.LogRecord) -> bool:
+    """The Trainer warns of every batch without a mask, although all of its tokens should count."""
+    return "method to count non-padding tokens" not in str(record.msg)

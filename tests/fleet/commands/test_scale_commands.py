@@ -101,6 +101,12 @@ def test_where_nothing_fits_nothing_is_recommended(diloco) -> None:
     assert "Nothing is recommended" in diloco(f"{PLAN} -M 2 --link 1kbit")
 
 
+def test_the_link_is_not_blamed_for_what_the_ranks_lack(diloco) -> None:
+    output = diloco(f"{SIZED} --params 1e9 --ranks 2 --rank-memory 1GiB")
+    assert "Try more --ranks" in output
+    assert "faster link" not in output
+
+
 SIZED = "plan --duration 1h --learners 8 -K 1 -H 24 --codec bf16 --step 2 --link 1Tbit"
 
 
