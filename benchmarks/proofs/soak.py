@@ -59,6 +59,11 @@ class Fleet:
         self._evaluations: list[Evaluation] = []
         self._model, (_, self._held_out) = train.Model(), train.read_samples()
 
+    def sample(self, *, by_process: bool) -> None:
+        """Measures the present usage."""
+        self.samples.append(usage.measure(self.files, by_process=by_process))
+        self._record({" of ".join(key): amount for key, amount in self.samples[-1].items()})
+
     def evaluate(self) -> bool:
         """Measures the published model's held-out loss. Returns False while no leader serves."""
         try:
@@ -68,6 +73,7 @@ class Fleet:
         with torch.no_grad():
             loss = self._model(self._held_out).item()
         self._evaluations.append(Evaluation(time=time.time(), global_step=step, loss=loss))
+        self._record({"global_step": step, "loss": loss})
         return True
 
     def curve(self) -> list[tuple[float, float]]:
@@ -80,6 +86,11 @@ class Fleet:
         metrics = read_metrics(self.files.metrics)
         return sum(len(metrics.marks_of(name, kind)) for name in metrics.marks)
 
+    def _record(self, values: dict[str, float]) -> None:
+        """Appends a line to the file beside the run, from which a miss can be explained."""
+        with self.files.root.with_suffix(".jsonl").open("a") as file:
+            print(json.dumps({"time": time.time(), **values}), file=file)
+
 
 def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
     """Samples both fleets until the experiment has ended."""
@@ -88,7 +99,7 @@ def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
         check_running([x.process for x in fleets])
         for fleet in fleets:
             # Restarts would hide a leak in one process, and failovers move usage between them.
-            fleet.samples.append(usage.measure(fleet.files, by_process=fleet is calm))
+            fleet.sample(by_process=fleet is calm)
             if len(fleet.samples) % _SAMPLES_PER_EVALUATION == 1:
                 fleet.evaluate()
         time.sleep(_SAMPLE_S)
@@ -133,7 +144,9 @@ def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
     help="Mean seconds between two faults.",
 )
 @click.option("--seed", default=0, show_default=True, help="Chooses the faults and their times.")
-@click.option("--keep", type=click.Path(path_type=Path), help="A new folder that keeps both runs.")
+@click.option(
+    "--keep", type=click.Path(path_type=Path), help="A new folder for both runs and their samples."
+)
 def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
     """Runs the proof. Exits with 1 if a claim does not hold."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
