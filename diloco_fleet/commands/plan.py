@@ -43,6 +43,7 @@ trains. uptime: the share of time in which any learner trains. particip.: the sh
 in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: without shards."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
 _PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
+_BYTES: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12}
 _REMEDIES: Final = {
     "memory": "more --shard-memory",
     "cpu": "a higher -H",
@@ -142,7 +143,12 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "step": with_unit(model.step, TIME),
         "link": with_unit(model.link, RATE),
         "outer-optimizer": run.outer_optimizer,
+        "shard-memory": with_unit(hub.shard_memory, _BYTES),
+        "shard-link": with_unit(hub.shard_link, RATE),
         **({"ranks": hosts.ranks} if hosts.ranks else {}),
+        "rank-memory": with_unit(hosts.rank_memory, _BYTES),
+        "rank-cores": f"{hosts.rank_cores:g}",
+        "rank-link": with_unit(hosts.rank_link, RATE),
     }
     given = " ".join(f"--{name} {value}" for name, value in flags.items())
     given += "" if hosts.rank_routes else " --no-rank-routes"

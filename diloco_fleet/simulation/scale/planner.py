@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.config.spellings import TIME
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.scale.availability import Availability, measure_availability
 from diloco_fleet.simulation.scale.limits import MOST_STEPS_OF_ONE, check_run
@@ -106,7 +107,7 @@ def survey(
     codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
-    for count in learners or [x for x in LEARNERS if model.stragglers <= x <= model.chips]:
+    for count in _learner_counts(model, hosts, learners):
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
         largest = _varied(run, count, 1, run.sync_interval, codecs[0])
@@ -123,6 +124,17 @@ def survey(
                 option = _play(model, candidate, option)
                 found = found if option.objection else option.goodput
                 yield option
+
+
+def _learner_counts(model: FleetModel, hosts: Hosts, given: Sequence[int]) -> Sequence[int]:
+    most = model.chips / (hosts.ranks or 1)
+    if hosts.ranks and (count := max(given, default=1)) > most:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"M = {count} with {hosts.ranks} ranks each needs {count * hosts.ranks} chips, but "
+            f"there are {model.chips:.0f}; give fewer --ranks or more --chips",
+        )
+    return given or [x for x in LEARNERS if model.stragglers <= x <= most]
 
 
 def recommend(options: Sequence[Option]) -> Option | None:

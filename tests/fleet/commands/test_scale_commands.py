@@ -62,6 +62,8 @@ def test_tape_matches_the_simulations_counts(diloco, tmp_path) -> None:
         ("simulate --duration 9 --tape no/where", "cannot be written"),
         ("simulate --chips 2", "between stragglers (0) and chips (2)"),
         ("plan -M 2 -K 3", "give a larger -M"),
+        ("plan --chips 8 --ranks 16", "needs 16 chips"),
+        ("plan --chips 8 -M 4 --ranks 4", "needs 16 chips"),
         ("plan --shard-memory 64", "with a unit, such as 64GiB"),
         ("plan --shard-memory 1Gbit", "one of MB, GB"),
         ("plan --shard-link nan", "such as 10Gbit"),
@@ -95,6 +97,17 @@ def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> No
     flags = text.splitlines()[0].removeprefix("Assuming ")
     assert "--chips 600000" in flags
     assert diloco(f"plan --duration 1h -M 2 {flags}") == text
+
+
+def test_the_printed_assumptions_include_the_budgets_of_ranks_and_shards(diloco) -> None:
+    budgets = "--ranks 2 --rank-memory 1GB --rank-cores 0.5 --rank-link 1Gbit --shard-memory 8GB"
+    text = diloco(f"{SIZED} {budgets}")
+    assert diloco(f"{SIZED} {text.splitlines()[0].removeprefix('Assuming ')}") == text
+
+
+def test_the_plan_compares_only_fleets_whose_ranks_each_have_a_chip(diloco) -> None:
+    plan = json.loads(diloco("plan --duration 1h --chips 16 --ranks 8 -K 1 -H 24 --json"))
+    assert {x["num_learners"] for x in plan["options"]} == {1, 2}
 
 
 def test_where_nothing_fits_nothing_is_recommended(diloco) -> None:
