@@ -86,6 +86,13 @@ async def test_mutated_messages_change_nothing_and_block_no_round() -> None:
 
 
 @pytest.mark.asyncio
+async def test_a_part_that_waits_for_its_header_is_no_hang() -> None:
+    """In this world, a mutation turns a stranger's seed into a part of one."""
+    counts = await fuzz(Share(messages=1, seed=0, first=400), Leader())
+    assert counts.rounds >= counts.batches == 1
+
+
+@pytest.mark.asyncio
 async def test_aimed_draw_targets_one_rpc_until_it_is_covered() -> None:
     def aim(counts: Counts) -> str | None:
         return "SetQuorum" if counts.batches < 2 else None

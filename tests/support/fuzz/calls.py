@@ -13,6 +13,7 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from tests.support.fuzz.mutate import decoded
 
 T = TypeVar("T")
 
@@ -67,9 +68,9 @@ async def exchange(
         messages: serialized, or what stands for that; a unary call sends the first one.
         first: builds the messages from the first response, if the server sends first.
         goes: whether to cancel the call midway.
-        ends: whether the call must end by itself, even if its RPC is among `WAITING`.
+        ends: whether the call must end by itself, even if it waits for what others do.
     """
-    waits = (method.name in WAITING and not ends) or goes
+    waits = goes or (not ends and (method.name in WAITING or _needs_partner(method, messages)))
     talk = _talk(channel, method, messages, first)
     try:
         if waits:
@@ -83,6 +84,15 @@ async def exchange(
         told = error_from_rpc(error)
         return Answer(code=str(told.reason), text=told.message)
     return Answer(code=_code_of(method.name, answer))
+
+
+def _needs_partner(method: MethodDescriptor, messages: Sequence[bytes]) -> bool:
+    """Whether this is one of several streams of a push, which waits for the others by design."""
+    request = decoded(pb.PushRequest, messages[0]) if method.name == "Push" and messages else None
+    if not isinstance(request, pb.PushRequest):
+        return False
+    header = request.header
+    return header.kind in (pb.PUSH_KIND_STRIPE, pb.PUSH_KIND_PART) or bool(header.encoding.parts)
 
 
 async def _talk(

@@ -249,3 +249,21 @@ async def test_pushes_of_unknown_learners_are_not_remembered() -> None:
         header = pb.PushHeader(kind=pb.PUSH_KIND_OUTER_GRADIENT, learner_id="x" * 5000)
         assert (await refusal(stranger.send(header, b""))).reason is Reason.MALFORMED
         assert not remembered
+
+
+async def test_a_stream_whose_partners_never_come_is_answered() -> None:
+    settings = make_settings(num_learners=1, push_floor_s=0.2, push_timeout_s=0.2)
+    async with serving(settings=settings) as fleet:
+        (a,) = await fleet.seeded("a")
+        await a.step()
+        pull = await a.expect("pull")
+        payload = a.encode(vector_for(pull.fragment, a.num_elements(pull.fragment), 1))
+        header = a.header_for(pull, payload)
+        header.encoding.parts.append(a.header_for(pull, payload).encoding)
+        answer = await a.send_all([pb.PushRequest(header=header)])
+        assert (answer.outcome, answer.reason) == (DROPPED, str(Reason.NO_PROGRESS))
+
+        answer = await altered(kind=pb.PUSH_KIND_STRIPE, transfer_id=1)(a, pull, payload)
+        assert (answer.outcome, answer.reason) == (DROPPED, str(Reason.NOT_ASKED))
+        error = await refusal(altered(kind=pb.PUSH_KIND_PART)(a, pull, payload))
+        assert error.reason is Reason.NOT_ASKED
