@@ -137,7 +137,7 @@ def command(
 ) -> None:
     """Write the published model of a run as safetensors.
 
-    SOURCE is a run directory, a store, a snapshot directory, the URL of snapshots, or the host:port
+    SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
     of a running synchronizer (several separated by commas). The run is not disturbed, and the
     model's code is not needed. Tensors have the names of the model's state_dict(); tied weights and
     persistent buffers are included. A PEFT model gives an adapter. Earlier weights in the directory

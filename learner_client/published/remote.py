@@ -7,14 +7,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import storage_errors
-from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, download_cut, names_among
 from decoupled_diloco.values.urls import Url
 from learner_client.published.model import PublishedModel
-from learner_client.published.stored import open_stored
+from learner_client.published.stored import newest_snapshot, open_stored
 
 
 @contextmanager
@@ -40,18 +39,4 @@ def open_remote(url: Url) -> Iterator[PublishedModel]:
 def _newest_in(folder: Url) -> Url:
     found = (folder / str(name) for name in names_among(objects.folders(folder)))
     complete = [snapshot for snapshot in found if objects.exists(snapshot / MANIFEST)]
-    if len({uid_at(snapshot) for snapshot in complete} - {None}) > 1:
-        raise UsageError(
-            Reason.RUN_MISMATCH,
-            f"{folder} holds snapshots of several runs; give the URL of one snapshot, such as "
-            f"{complete[-1]}",
-            path=folder,
-        )
-    if complete:
-        return complete[-1]
-    raise UsageError(
-        Reason.SNAPSHOT_NOT_FOUND,
-        f"there is no complete snapshot at {folder}; give the URL of the synchronizer's "
-        "--snapshots, or of one snapshot in it",
-        path=folder,
-    )
+    return newest_snapshot(folder, complete)

@@ -1,4 +1,4 @@
-"""Reads the published model from a run directory, a store or a snapshot.
+"""Reads the published model from a run directory, a store, a snapshot or a folder of them.
 
 It takes no lock and changes nothing. A running synchronizer removes old rounds at any time, so all
 files of a cut are opened before any is read: an open file outlives its name.
@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import logging
 import resource
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Layout
@@ -23,12 +23,16 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.records import RecordFile, StoredRound
-from decoupled_diloco.storage.snapshots import MANIFEST, pending_restore
+from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore
+from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from learner_client.model.vector_file import VectorFile
 from learner_client.published.model import PublishedModel
 
 _LOG = logging.getLogger(__name__)
+
+_Place = TypeVar("_Place", Path, Url)
 
 _STORES_OF_A_RUN: Final = ("store", "store-1")
 _MAX_ATTEMPTS: Final = 100
@@ -39,7 +43,7 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
     """Opens the newest cut under a path; its parameters are verified before it is returned.
 
     Raises:
-        UsageError: RUN_NOT_FOUND, SNAPSHOT_NOT_FOUND.
+        UsageError: RUN_NOT_FOUND; the errors of `newest_snapshot`.
         DilocoError: STORE_CORRUPT, STORE_LOST, STORE_TOO_NEW, STORAGE_FAILED.
     """
     with ExitStack() as files:
@@ -56,6 +60,28 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 
 
 # -- finding the cut ------------------------------------------------------------------------------
+
+
+def newest_snapshot(folder: _Place, complete: Sequence[_Place]) -> _Place:
+    """Returns the last of a folder's complete snapshots, which are given oldest first.
+
+    Raises:
+        UsageError: SNAPSHOT_NOT_FOUND; RUN_MISMATCH for a folder that several runs have used.
+    """
+    if not complete:
+        raise UsageError(
+            Reason.SNAPSHOT_NOT_FOUND,
+            f"there is no complete snapshot at {folder}; give the location of the synchronizer's "
+            "--snapshots, or of one snapshot in it",
+            path=folder,
+        )
+    if len({uid_at(snapshot) for snapshot in complete} - {None}) > 1:
+        raise UsageError(
+            Reason.RUN_MISMATCH,
+            f"{folder} holds snapshots of several runs; give one snapshot, such as {complete[-1]}",
+            path=folder,
+        )
+    return complete[-1]
 
 
 def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
@@ -82,14 +108,19 @@ def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
 
 
 def _open_run(path: Path, files: ExitStack) -> PublishedModel:
-    """Opens a store, or the newest store of a run directory."""
+    """Opens a store, the newest store of a run directory, or the newest snapshot in a folder."""
     candidates = (path, *(path / name for name in _STORES_OF_A_RUN))
     stores = [store for store in candidates if (store / names.group_name(0)).is_dir()]
     if not stores:
+        if found := names_among(x.name for x in path.glob("*")):
+            snapshots = (path / str(name) for name in found)
+            complete = [x for x in snapshots if (x / MANIFEST).exists()]
+            return _open_snapshot(newest_snapshot(path, complete), files)
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"{path} is not a run directory, a store or a snapshot; give one of these, or the "
-            "host:port of a running synchronizer",
+            f"{path} {'is not' if path.exists() else 'does not exist, so it is not'} a run "
+            "directory, a store or a snapshot; give one of these, or the host:port of a running "
+            "synchronizer",
             path=path,
         )
     newest, *others = sorted(stores, key=_position, reverse=True)

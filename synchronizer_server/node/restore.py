@@ -63,7 +63,7 @@ class RestoreResult:
         )
         summary = (
             f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded; "
-            "their files stay in the directories of their terms until those are cleaned up"
+            "the synchronizer removes their files later"
         )
         if self.num_ahead is None:
             return summary

@@ -150,6 +150,20 @@ def test_snapshot_exports_its_cut_also_without_a_description_of_its_own(run, tmp
 
 
 @pytest.mark.parametrize("scheme", ["", "file://"])
+def test_folder_of_snapshots_exports_its_newest_complete_one(run, tmp_path, scheme):
+    folder, expected = tmp_path / "run/snapshots", {}
+    for _ in range(2):
+        run.advance(4)
+        expected[str(run.snapshot())] = bits(run.model.state_dict())
+    run.advance(4)
+    for name in reversed(expected):
+        assert exported(f"{scheme}{folder}", tmp_path / "out") == expected[name]
+        (folder / name / "manifest.json").unlink()
+    with fails(Reason.SNAPSHOT_NOT_FOUND, str(folder)):
+        run_export(f"{scheme}{folder}", tmp_path / "out")
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
 def test_snapshot_of_range_files_exports_and_names_a_missing_one(run, tmp_path, scheme):
     snapshot = tmp_path / "run/snapshots" / str(run.snapshot())
     with stored.open_stored(snapshot) as model:
