@@ -143,9 +143,13 @@ test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
 
+# The scripts run the tests with PYTHON. The user's value names the Python that .venv is made with,
+# which has none of the packages.
+IN_VENV := PYTHON='$(CURDIR)/$(BIN)/python'
+
 .PHONY: test-services
 test-services: $(STAMP)
-	@scripts/service-tests.sh $(ARGS)
+	@$(IN_VENV) scripts/service-tests.sh $(ARGS)
 
 # At least one file for each dependency, and one real fleet.
 BOUNDS_TESTS := \
@@ -183,12 +187,12 @@ images:
 
 .PHONY: test-containers
 test-containers: $(STAMP)
-	@scripts/container-tests.sh $(ARGS)
+	@$(IN_VENV) scripts/container-tests.sh $(ARGS)
 
 .PHONY: test-k8s
 test-k8s: $(STAMP)
 	@KUBECONFIG='$(KUBECONFIG)' IMAGE='$(IMAGE)' REDIS_IMAGE='$(REDIS_IMAGE)' TEST_NAMESPACE='$(TEST_NAMESPACE)' \
-		scripts/k8s-tests.sh $(ARGS)
+		$(IN_VENV) scripts/k8s-tests.sh $(ARGS)
 
 .PHONY: lint
 lint: $(STAMP)

@@ -206,3 +206,28 @@ def test_setup_refuses_a_python_that_cannot_serve():
         text=True,
     )
     assert done.stdout.strip() == sys.executable
+
+
+@pytest.mark.parametrize(
+    ("target", "script"),
+    [
+        ("test-services", "service-tests.sh"),
+        ("test-containers", "container-tests.sh"),
+        ("test-k8s", "k8s-tests.sh"),
+    ],
+)
+def test_scripts_test_in_the_environment_when_its_base_python_is_named(tmp_path, target, script):
+    shutil.copy(ROOT / "Makefile", tmp_path)
+    stand_in = tmp_path / "scripts" / script
+    stand_in.parent.mkdir()
+    stand_in.write_text('#!/bin/sh\necho "$PYTHON"\n')
+    stand_in.chmod(0o755)
+    done = subprocess.run(
+        ["make", "--assume-old=.venv/.installed-cpu", target, "PYTHON=/opt/python3"],
+        check=True,
+        cwd=tmp_path,
+        env={"PATH": "/usr/bin:/bin"},
+        capture_output=True,
+        text=True,
+    )
+    assert done.stdout.strip() == str(tmp_path.resolve() / ".venv/bin/python")
