@@ -19,8 +19,6 @@ from learner_client.core.progress import note_progress
 from learner_client.model import lbfgs_state, safetensors_io
 from learner_client.model.optimizers import (
     Slots,
-    blank_slots,
-    first_slots,
     is_partitioned,
     layers_of,
     parameters_of,
@@ -28,6 +26,7 @@ from learner_client.model.optimizers import (
 )
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model, module_of
+from learner_client.model.state_probe import StateProbe
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
@@ -166,8 +165,9 @@ class OptimizerState:
         # An overriding method may still use the state after calling this one.
         may_keep = isinstance(state, DisposableState)
         may_keep = may_keep and type(self).restore is OptimizerState.restore
+        probe = StateProbe()
         checked = {
-            name: _checked(name, given[name], *local[name], may_keep=may_keep)
+            name: _checked(name, given[name], *local[name], probe=probe, may_keep=may_keep)
             for name in local.keys() & given
         }
 
@@ -200,13 +200,14 @@ class OptimizerState:
         for optimizer, parameter in self._local_parameters().values():
             if optimizer not in asked and parameter.requires_grad:
                 asked.add(optimizer)
-                if isinstance(optimizer, LBFGS) or _target(optimizer, parameter):
+                if isinstance(optimizer, LBFGS) or _target(optimizer, parameter, StateProbe()):
                     return False
         return True
 
     @torch.no_grad()
     def repair(self) -> None:
         """See ``Repairable``. It writes in place, since CUDA graphs may refer to the memory."""
+        probe = StateProbe()
         for optimizer, parameter in self._local_parameters().values():
             slots = _flat_slots(optimizer, parameter)
             broken = [key for key, value in slots.items() if not is_finite(value)]
@@ -216,7 +217,7 @@ class OptimizerState:
                 del optimizer.state[parameter]
                 continue
             try:
-                fresh = first_slots(optimizer, parameter)
+                fresh = probe.first_slots(optimizer, parameter)
             except UsageError:
                 fresh = {}
             # Step counts restart too, or Adam's bias correction would not fit the new moments.
@@ -278,9 +279,9 @@ def not_safetensors(num_bytes: int, error: ValueError) -> DilocoError:
     )
 
 
-def _target(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
+def _target(optimizer: Optimizer, parameter: torch.Tensor, probe: StateProbe) -> Slots:
     """Returns a parameter's state, or blank tensors for the state that a first step creates."""
-    return slots_of(optimizer, parameter) or blank_slots(optimizer, parameter)
+    return slots_of(optimizer, parameter) or probe.blank_slots(optimizer, parameter)
 
 
 def _flat_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
@@ -304,6 +305,7 @@ def _checked(
     optimizer: Optimizer,
     parameter: torch.Tensor,
     *,
+    probe: StateProbe,
     may_keep: bool,
 ) -> Slots:
     """Validates a given state and returns the slots to load it into. Changes nothing.
@@ -317,7 +319,7 @@ def _checked(
             raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
     if isinstance(optimizer, LBFGS):
         return lbfgs_state.unflatten(slots, optimizer, copy=not may_keep)
-    target = _target(optimizer, parameter)
+    target = _target(optimizer, parameter, probe)
     # A wrapper such as Lookahead may add its copy of the weights later, and recreates it.
     if slots.keys() - (KNOWN_KEYS - target.keys()) != target.keys():
         raise _mismatch(

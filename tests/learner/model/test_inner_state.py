@@ -268,3 +268,36 @@ def test_payloads_are_interchangeable_with_those_of_the_safetensors_library():
     }
     torch.testing.assert_close(safetensors.torch.load(bytes(encode_state(state))), state)
     torch.testing.assert_close(decode_state(safetensors.torch.save(state)), state)
+
+
+class OwnAdamW(torch.optim.AdamW):
+    """Not one of PyTorch's optimizers, so a stand-in of full size is stepped for each parameter."""
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, OwnAdamW])
+@pytest.mark.parametrize("num_groups", [1, 200])
+def test_restoring_takes_work_in_proportion_to_the_tensors(kind, num_groups, monkeypatch):
+    num_tensors, visited = 200, []
+
+    def fresh():
+        model = nn.ParameterList(torch.ones(3) for _ in range(num_tensors))
+        groups = [{"params": list(model)[i::num_groups]} for i in range(num_groups)]
+        return model, kind(groups)
+
+    model, optimizer = fresh()
+    sum(x.sum() for x in model).backward()
+    optimizer.step()
+    state = OptimizerState(model, optimizer).capture()
+    set_state = torch.optim.AdamW.__setstate__
+
+    def counting(self, given):
+        visited.extend(x for group in given["param_groups"] for x in group["params"])
+        set_state(self, given)
+
+    monkeypatch.setattr(torch.optim.AdamW, "__setstate__", counting)
+    model, optimizer = fresh()
+    OptimizerState(model, optimizer).restore(state)
+    assert 0 < len(visited) <= 2 * num_tensors
+    steps = [slots["step"] for slots in optimizer.state.values()]
+    assert len({x.data_ptr() for x in steps}) == num_tensors
+    assert steps == [1] * num_tensors
