@@ -1,15 +1,17 @@
-"""A fleet of the released manifests and images is upgraded as docs/deploy-kubernetes.md says."""
+"""A fleet of a release's manifests or chart, and its images, is upgraded as the manual says."""
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
 
+import pytest
 import yaml
 
-from benchmarks.harness.released import COMMIT
 from diloco_fleet.report.lineage import leaderships
-from tests.deploy.k8s.cluster import COMPONENT, PATIENCE_S
+from tests.compatibility.versions import RELEASES
+from tests.deploy.k8s.cluster import COMPONENT, PATIENCE_S, wait_for
 from tests.support.clusters import images
 from tests.support.clusters.fleet import Fleet
 from tests.support.clusters.host import ROOT, require_sandbox, run
@@ -33,22 +35,40 @@ def tags(fleet: Fleet, component: str) -> set[str]:
     return {pod["spec"]["containers"][0]["image"].rpartition(":")[2] for pod in pods}
 
 
-def test_a_rolling_upgrade_from_the_release_loses_no_round(start_cluster, tmp_path, report):
+def wait_for_the_synchronizers(fleet: Fleet) -> None:
+    rollout = ("rollout", "status", "statefulset/synchronizer", f"--timeout={PATIENCE_S}s")
+    fleet.kubectl.run(*rollout, timeout_s=PATIENCE_S)
+
+
+def revisions(fleet: Fleet) -> dict[str, object]:
+    """Returns, by uid, what changes when a resource is edited. Helm's history is in Secrets."""
+    kinds = "jobs,statefulsets,pods,services,configmaps,secrets,persistentvolumeclaims"
+    found = json.loads(fleet.kubectl.run("get", kinds, "--output=json"))["items"]
+    return {x["metadata"]["uid"]: (x.get("spec"), x.get("data")) for x in found}
+
+
+def assert_no_round_was_lost(fleet: Fleet, report) -> None:
+    lost, metrics = fleet.lost_rounds(), fleet.metrics()
+    terms = leaderships(metrics)
+    report(f"{len(lost)} of {len(metrics.rounds)} rounds in {len(terms)} terms were lost")
+    assert len(terms) > 1
+    assert lost == set()
+
+
+@pytest.mark.parametrize("commit", RELEASES.values())
+def test_a_rolling_upgrade_from_a_release_loses_no_round(commit, start_cluster, tmp_path, report):
     fleet = Fleet(start_cluster("two", nodes=2))
-    (tmp_path / "release").mkdir()
-    images.extract_release(tmp_path / "release")
-    apply(fleet, tmp_path / "release", COMMIT)
+    apply(fleet, images.extract_release(commit, tmp_path), commit)
     fleet.wait_ready(**WHOLE)
     fleet.wait_merging(3, since=0)
-    assert tags(fleet, "synchronizer") == {COMMIT}
+    assert tags(fleet, "synchronizer") == {commit}
 
     began = time.time()
     fleet.kubectl.run("delete", "job", "evaluator")
     apply(fleet, ROOT, images.TAG, f"--selector={COMPONENT}!=learner")
-    rollout = ("rollout", "status", "statefulset/synchronizer", f"--timeout={PATIENCE_S}s")
-    fleet.kubectl.run(*rollout, timeout_s=PATIENCE_S)
+    wait_for_the_synchronizers(fleet)
     fleet.wait_merging(3, since=time.time())
-    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {COMMIT})
+    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {commit})
     report(f"upgrading the hub paused merging for {fleet.longest_pause_s(began):.1f} s")
 
     fleet.kubectl.run("delete", "job", "learner", "--cascade=foreground")
@@ -56,8 +76,37 @@ def test_a_rolling_upgrade_from_the_release_loses_no_round(start_cluster, tmp_pa
     fleet.wait_merging(3, since=time.time())
     fleet.wait_ready(**WHOLE)
     assert tags(fleet, "learner") == tags(fleet, "evaluator") == {images.TAG}
-    lost, metrics = fleet.lost_rounds(), fleet.metrics()
-    terms = leaderships(metrics)
-    report(f"{len(lost)} of {len(metrics.rounds)} rounds in {len(terms)} terms were lost")
-    assert len(terms) > 1
-    assert lost == set()
+    assert_no_round_was_lost(fleet, report)
+
+
+def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, tmp_path, report):
+    fleet, commit = Fleet(start_cluster("one", nodes=1)), RELEASES["0.2.0"]
+    learner, synchronizer = images.RELEASED[commit]
+    fleet.install(
+        images.extract_release(commit, tmp_path),
+        image=learner,
+        command=[],
+        trainer={"batch_size": 2, "sequence_length": 64},
+        synchronizer={"image": synchronizer},
+    )
+    fleet.wait_ready(redis=1, synchronizer=2, learner=2)
+    fleet.wait_merging(2, since=0)
+
+    def upgrade(change: str) -> None:
+        old = set(fleet.pods("learner"))
+        fleet.helm("upgrade", "run", "k8s/chart", "--reuse-values", f"--set={change}")
+        wait_for("the old learners are gone", lambda: old.isdisjoint(fleet.pods("learner")))
+        wait_for_the_synchronizers(fleet)
+        fleet.wait_merging(2, since=time.time())
+
+    before = revisions(fleet)
+    with pytest.raises(AssertionError, match="storage cannot change"):
+        upgrade(f"image={images.LEARNER},synchronizer.storage=20Gi")
+    fleet.wait_merging(2, since=time.time())
+    assert revisions(fleet) == before
+
+    upgrade(f"synchronizer.image={images.SYNCHRONIZER}")
+    assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {commit})
+    upgrade(f"image={images.LEARNER}")
+    assert tags(fleet, "learner") == {images.TAG}
+    assert_no_round_was_lost(fleet, report)

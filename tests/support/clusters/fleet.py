@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from itertools import pairwise
+from pathlib import Path
 
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics, parse_metrics
@@ -39,12 +40,12 @@ class Fleet:
         where = (f"--kube-context={self.cluster.plane.name}", f"--namespace={NAMESPACE}")
         run("helm", *arguments, *where, given=given)
 
-    def install(self, **values: object) -> None:
-        """Installs the chart with VALUES, and these on top."""
+    def install(self, tree: Path = ROOT, /, **values: object) -> None:
+        """Installs the chart of a source tree with VALUES, and these on top."""
         base = self.cluster.plane.folder / "values.json"
         base.write_text(json.dumps(VALUES))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
-        self.helm("install", "run", str(ROOT / "k8s/chart"), *flags, given=json.dumps(values))
+        self.helm("install", "run", str(tree / "k8s/chart"), *flags, given=json.dumps(values))
 
     def pods(self, component: str) -> dict[str, Object]:
         """Returns the pods of a component by name, including those that have ended."""

@@ -11,7 +11,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from benchmarks.harness.released import COMMIT
+from tests.compatibility.versions import RELEASES
 from tests.deploy.k8s.cluster import wait_for
 from tests.support.clusters.host import HERE, ROOT, STATE, background, run
 from tests.support.deploy.readme_image import build_readme_image
@@ -22,15 +22,23 @@ LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS = (
     f"decoupled-diloco/{name}:{TAG}"
     for name in ("learner", "synchronizer", "train", "next-train", "pause", "coredns")
 )
-RELEASED = tuple(f"decoupled-diloco/{name}:{COMMIT}" for name in ("learner", "synchronizer"))
+RELEASED = {
+    commit: tuple(f"decoupled-diloco/{name}:{commit}" for name in ("learner", "synchronizer"))
+    for commit in RELEASES.values()
+}
 REDIS = "redis:7-bookworm"
 PROMETHEUS = "prom/prometheus:v3.5.0"
-ALL = (LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS, REDIS, PROMETHEUS, *RELEASED)
+ALL = (
+    *(LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS, REDIS, PROMETHEUS),
+    *(name for names in RELEASED.values() for name in names),
+)
 
 
-def extract_release(folder: Path) -> None:
-    """Writes the whole tree of the released commit into an existing folder."""
-    run("bash", "-o", "pipefail", "-c", 'git archive "$0" | tar -xC "$1"', COMMIT, folder)
+def extract_release(commit: str, parent: Path) -> Path:
+    """Writes the whole tree of a released commit into a new folder, and returns that folder."""
+    (folder := parent / commit).mkdir()
+    run("bash", "-o", "pipefail", "-c", 'git archive "$0" | tar -xC "$1"', commit, folder)
+    return folder
 
 
 def build() -> None:
@@ -46,11 +54,12 @@ def build() -> None:
             _pack(PAUSE, folder / "pause")
         if COREDNS not in known:
             _pack(COREDNS, Path(str(shutil.which("coredns"))))
-        if not known.issuperset(RELEASED):
-            extract_release(folder)
-            for wheel in ROOT.glob("wheels/*.whl"):
-                (folder / "wheels" / wheel.name).hardlink_to(wheel)
-            run(folder / "scripts/build-images.sh", COMMIT)
+        for commit, names in RELEASED.items():
+            if not known.issuperset(names):
+                tree = extract_release(commit, folder)
+                for wheel in ROOT.glob("wheels/*.whl"):
+                    (tree / "wheels" / wheel.name).hardlink_to(wheel)
+                run(tree / "scripts/build-images.sh", commit)
 
 
 def _pack(image: str, program: Path) -> None:
