@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import multiprocessing
 import os
 import platform
 import sys
@@ -142,7 +143,8 @@ def run_all(sums: Sums, first: int, seeds: int, code: str, *, has_shards: bool) 
     numbers = {at: min(CHUNK, first + seeds - at) for at in range(first, first + seeds, CHUNK)}
     due = {at: number for at, number in numbers.items() if sums.chunks.get(str(at)) != number}
     began, total, done, num_failed = time.monotonic(), sum(due.values()), 0, 0
-    with ProcessPoolExecutor(os.cpu_count()) as pool:
+    # A forked worker hangs when it collects a gRPC channel of its parent, whose thread it lacks.
+    with ProcessPoolExecutor(os.cpu_count(), multiprocessing.get_context("spawn")) as pool:
         # Last first: what a proof that was cut short has not come to.
         work = {at: pool.submit(run_chunk, at, due[at], has_shards) for at in reversed(due)}
         for at, chunk in work.items():

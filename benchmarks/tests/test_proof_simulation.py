@@ -87,7 +87,7 @@ def fails(seed: int, **_: object) -> object:
 class InThisProcess:
     """An executor without processes: what is patched is patched there, too."""
 
-    def __init__(self, _: int | None) -> None:
+    def __init__(self, *_: object) -> None:
         """As the real one."""
 
     def __enter__(self) -> InThisProcess:
