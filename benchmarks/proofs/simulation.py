@@ -143,7 +143,7 @@ def run_all(sums: Sums, first: int, seeds: int, code: str, *, has_shards: bool) 
     numbers = {at: min(CHUNK, first + seeds - at) for at in range(first, first + seeds, CHUNK)}
     due = {at: number for at, number in numbers.items() if sums.chunks.get(str(at)) != number}
     began, total, done, num_failed = time.monotonic(), sum(due.values()), 0, 0
-    # A forked worker hangs when it collects a gRPC channel of its parent, whose thread it lacks.
+    # Workers are not forked, because the caller may have gRPC's threads.
     with ProcessPoolExecutor(os.cpu_count(), multiprocessing.get_context("spawn")) as pool:
         # Last first: what a proof that was cut short has not come to.
         work = {at: pool.submit(run_chunk, at, due[at], has_shards) for at in reversed(due)}

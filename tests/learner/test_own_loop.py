@@ -322,6 +322,28 @@ def test_a_loader_forks_its_workers_beside_open_streams(monkeypatch):
         subprocess.run([sys.executable, "-c", FORKING, running.address], check=True, timeout=200)
 
 
+FORKING_AFTERWARDS = """
+import gc, sys, torch
+from learner_client import Learner
+gc.disable()
+with Learner(torch.nn.GRU(2, 2), address=sys.argv[1], learner_id="a") as learner:
+    learner.step(num_tokens=1)
+loader = torch.utils.data.DataLoader(
+    [0], num_workers=1, multiprocessing_context="fork", timeout=30,
+    worker_init_fn=lambda _: gc.collect(),
+)
+assert len(list(loader)) == 1
+"""
+
+
+@pytest.mark.integration
+def test_a_loader_forks_its_workers_after_the_learner_has_left(monkeypatch):
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
+    with served() as running:
+        command = [sys.executable, "-c", FORKING_AFTERWARDS, running.address]
+        subprocess.run(command, check=True, timeout=200)
+
+
 def test_a_loader_whose_workers_would_be_killed_is_refused(monkeypatch):
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)
     learner = Learner(make_model(), address="127.0.0.1:1", learner_id=NAME)
