@@ -122,6 +122,9 @@ def write_report(name: str, results: Results, corpus: Corpus, folder: Path) -> s
         save_figure(picture(complete), folder / f"{name}.png")
     else:
         text += optimizer_markdown(survey(Optimizers(), results)[0])
+    text = (
+        f"{text.rstrip()}\n\nEach line of [runs.jsonl](runs.jsonl) names the commit of its run.\n"
+    )
     (folder / f"{name}.md").write_text(text, encoding="utf-8")
     return text
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
 from tests.compatibility.versions import recorded
-from tests.support.deploy.chart import CHART
+from tests.support.deploy.chart import CHART, IMAGE, render_text
 
 RELEASED = recorded("0.2.0") / "chart"
 READINGS = json.loads((RELEASED / "readings.json").read_text())
@@ -31,3 +31,16 @@ def test_values_render_the_same_names_and_immutable_fields(case, reuses_values, 
         shutil.copy(RELEASED / "values.yaml", chart)
     today = lasting_fields(chart, case["values"])
     assert {name: today.get(name) for name in case["lasting"]} == case["lasting"]
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not on PATH")
+def test_values_that_the_release_lacks_get_todays_defaults(tmp_path):
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(RELEASED / "values.yaml", chart)
+    values = json.dumps({"image": IMAGE, "command": "python train.py"})
+    # Each rendering draws new secrets.
+    reused, fresh = (
+        [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (chart, CHART)
+    )
+    assert reused == fresh

@@ -41,6 +41,10 @@ def test_kueue_admits_and_evicts_each_learner_alone():
     assert [environment(x)["LEARNER_INDEX"] for x in containers(jobs, "learner")] == ["0", "1", "2"]
 
 
+def test_the_step_timeout_can_be_turned_off():
+    assert settings(render(**COMMAND, learner={"stepTimeoutSeconds": 0})).step_timeout_s == 0
+
+
 def test_the_grace_period_outlasts_the_time_to_save():
     resources = render(**COMMAND, learner={"stopTimeoutSeconds": 200})
     assert (settings(resources).stop_timeout_s, settings(resources).step_timeout_s) == (200, 3600)

@@ -7,6 +7,9 @@ installed chart, which may lack these values, so each one has a fallback here.
 {{- define "diloco.restore" }}{{ (.Values.snapshots).restore | default "" }}{{ end }}
 {{- define "diloco.checkpointStorage" }}{{ (.Values.checkpoints).storage | default "10Gi" }}{{ end }}
 {{- define "diloco.stopTimeout" }}{{ .Values.learner.stopTimeoutSeconds | default 50 | int }}{{ end }}
+{{- /* `default` would also replace a 0, which these two allow. */}}
+{{- define "diloco.stepTimeout" }}{{ dig "stepTimeoutSeconds" 3600 .Values.learner | int }}{{ end }}
+{{- define "diloco.compileCacheGi" }}{{ dig "compileCacheGi" 8 .Values.learner | int }}{{ end }}
 {{- define "diloco.wantsCheckpoints" }}{{ if dig "enabled" true (.Values.checkpoints | default dict) }}true{{ end }}{{ end }}
 
 {{/* The pods of an island would have to share their claim, which few storage classes allow. */}}
@@ -31,7 +34,7 @@ installed chart, which may lack these values, so each one has a fallback here.
 {{- define "diloco.stateVariables" -}}
 - {name: DILOCO_CHECKPOINTS, value: {{ include "diloco.checkpoints" . | quote }}}
 - {name: DILOCO_CHECKPOINT_EVERY_S, value: "{{ (.Values.checkpoints).everySeconds | default 300 | int }}"}
-- {name: DILOCO_STEP_TIMEOUT_S, value: "{{ int .Values.learner.stepTimeoutSeconds }}"}
+- {name: DILOCO_STEP_TIMEOUT_S, value: "{{ include "diloco.stepTimeout" . }}"}
 - {name: DILOCO_STOP_TIMEOUT_S, value: "{{ include "diloco.stopTimeout" . }}"}
 {{- if and .Values.command .Values.learner.failIfEndedEarly }}
 - {name: DILOCO_FAIL_IF_ENDED_EARLY, value: "true"}

@@ -1,6 +1,6 @@
 {{/* GiB in /tmp beyond small files: a downloaded checkpoint, and a command's compiled kernels. */}}
 {{- define "diloco.tmpGi" }}
-{{- add (include "diloco.downloadGi" .) (ternary .Values.learner.compileCacheGi 0 (not (empty .Values.command)) | int) }}
+{{- add (include "diloco.downloadGi" .) (ternary (include "diloco.compileCacheGi" .) 0 (not (empty .Values.command)) | int) }}
 {{- end }}
 
 {{- define "diloco.cpuLearnerResources" -}}
