@@ -82,10 +82,10 @@ def test_a_command_that_needs_torch_names_the_other_image() -> None:
     assert code == "64"
 
 
-def test_the_images_share_all_layers_but_the_projects_own_and_that_of_torch() -> None:
+def test_the_images_share_all_layers_but_the_project_torch_and_its_compiler() -> None:
     known = json.loads(run("docker", "image", "inspect", *IMAGES))
     synchronizer, learner = (x["RootFS"]["Layers"] for x in known)
-    assert synchronizer[:-1] == learner[:-2]
+    assert synchronizer[:-1] == learner[:-3]
 
 
 @pytest.mark.parametrize("image", IMAGES)
