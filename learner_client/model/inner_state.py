@@ -352,6 +352,8 @@ def is_finite(value: object) -> bool:
         if not value.is_floating_point():
             return True
         local = decoded(local_tensor(value))
+        if local.numel() <= _CHECKED_AT_ONCE:
+            return bool(local.isfinite().all())
         is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
         slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_flat else [local]  # type: ignore[no-untyped-call]
         return all(bool(slab.isfinite().all()) for slab in slabs)
