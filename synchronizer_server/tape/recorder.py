@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeNote, TapeRecord, TapeSeed, TapeTerm
+from decoupled_diloco.v1.tape_pb2 import (
+    TapeFrame,
+    TapeNote,
+    TapeRecord,
+    TapeRound,
+    TapeSeed,
+    TapeTerm,
+)
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -41,18 +49,16 @@ def term_record(state: CoreState) -> TapeRecord:
 
 
 @dataclass(slots=True)
-class _InFlight:
-    """Details of a round that its summary lacks.
+class _Details:
+    """Details that only some rounds have, and that their summaries lack.
 
     Attributes:
-        copies: process and header of each learner's push, as claimed.
-        rebased: whether each learner's push was rebased from an older version.
+        rebased: the learners whose pushes were rebased from an older version.
         target: the version that a rollback restores.
         codecs: see `Recorder.encoded`.
     """
 
-    copies: dict[str, tuple[int, ev.PushOpened]] = field(default_factory=dict)
-    rebased: dict[str, bool] = field(default_factory=dict)
+    rebased: set[str] = field(default_factory=set)
     target: Version | None = None
     codecs: dict[str | None, str] = field(default_factory=dict)
 
@@ -76,11 +82,11 @@ class Recorder:
         self.processes: dict[str, int] = {}
         self._state = state
         self._admits = admits
-        self._rounds: dict[int, _InFlight] = {}
+        self._pushes: defaultdict[int, dict[str, tuple[int, ev.PushOpened]]] = defaultdict(dict)
+        """By round and learner, the process that sent a push and its header, as claimed."""
+        self._details: defaultdict[int, _Details] = defaultdict(_Details)
         self._recorded = state.committed
         self._takers: dict[type, Callable[[Any], None]] = {
-            fx.AcceptPush: self._accepted,
-            fx.MergeRound: self._merges,
             fx.PersistRound: self._round,
             fx.LearnerChanged: self._changed,
             fx.QuarantineChanged: self._quarantine,
@@ -92,20 +98,25 @@ class Recorder:
 
     def observe(self, event: ev.Event, effects: Sequence[fx.Effect]) -> None:
         """Records an event that the core has just handled, with the effects it returned."""
+        # This code runs with cold caches, where a call costs more than these frequent branches.
         for effect in effects:
-            if (taker := self._takers.get(type(effect))) is not None:
-                taker(effect)
-            elif type(effect) is fx.StagePush and type(event) is ev.PushOpened:
+            if type(effect) is fx.StagePush and type(event) is ev.PushOpened:
                 learner = event.key.learner_id
-                copy = self.processes.get(learner, 0), event
-                self._in_flight(event.key.global_step).copies[learner] = copy
+                push = self.processes.get(learner, 0), event
+                self._pushes[event.key.global_step][learner] = push
+            elif type(effect) is fx.AcceptPush and effect.rebase:
+                self._details[effect.key.global_step].rebased.add(effect.key.learner_id)
+            elif type(effect) is fx.MergeRound and effect.roll_back_to is not None:
+                self._details[effect.global_step].target = effect.roll_back_to
+            elif type(effect) in self._takers:
+                self._takers[type(effect)](effect)
             elif type(effect) is fx.PublishSeed and type(event) is ev.SeedPersisted:
                 seed = TapeSeed(versions=[version_to(x) for x in event.versions])
                 self.frame.records.add(at=self._state.now, seed=seed)
 
     def encoded(self, global_step: int, learner_id: str | None, codec: str) -> None:
         """Records the codec that ``auto`` chose for a push, or for the update if None."""
-        self._in_flight(global_step).codecs[learner_id] = codec
+        self._details[global_step].codecs[learner_id] = codec
 
     def take(self) -> bytes:
         """Removes and returns the records so far as a frame payload; empty if there are none."""
@@ -126,34 +137,22 @@ class Recorder:
         if about is None or self._admits(note.learner_id, note.ByteSize()):
             self.frame.records.add(at=self._state.now, note=note)
 
-    def _in_flight(self, global_step: int) -> _InFlight:
-        if global_step not in self._rounds:
-            self._rounds[global_step] = _InFlight()
-        return self._rounds[global_step]
-
-    def _accepted(self, effect: fx.AcceptPush) -> None:
-        self._in_flight(effect.key.global_step).rebased[effect.key.learner_id] = effect.rebase
-
-    def _merges(self, effect: fx.MergeRound) -> None:
-        self._in_flight(effect.global_step).target = effect.roll_back_to
-
     def _round(self, effect: fx.PersistRound) -> None:
         summary = effect.summary
         if summary.global_step <= self._recorded:
             return  # a retry of the same round
         self._recorded = summary.global_step
-        known, version = self._rounds.pop(summary.global_step), self._state.rounds[0].version
+        pushes, version = self._pushes.pop(summary.global_step, {}), self._state.rounds[0].version
         assert version is not None, "the oldest round is persisted, once it is merged"
         record = self.frame.records.add(at=self._state.now).round
         record.global_step, record.fragment = summary.global_step, summary.fragment
         record.digest, record.num_live = version.digest, len(summary.live)
-        record.codec = known.codecs.get(None, "")
         if summary.contributions and (damping := self._state.rounds[0].damping) < 1:
             record.damping = damping
         if summary.measured_h is not None:
             record.measured_h = summary.measured_h
         for item in summary.contributions:
-            process, header = known.copies[item.learner_id]
+            process, header = pushes[item.learner_id]
             record.contributions.add(
                 learner_id=item.learner_id,
                 incarnation_term=item.incarnation.term,
@@ -165,14 +164,21 @@ class Recorder:
                 num_tokens=item.num_tokens,
                 num_steps=item.num_steps,
                 weight=item.weight,
-                rebased=known.rebased.get(item.learner_id, False),
                 has_feedback=header.has_feedback,
-                codec=known.codecs.get(item.learner_id, ""),
             )
         for drop in summary.dropped:
             record.dropped[drop.learner_id] = drop.reason
-        if known.target is not None:
-            record.rolled_back_to.CopyFrom(version_to(known.target))
+        if summary.global_step in self._details:
+            self._add_details(record, summary)
+
+    def _add_details(self, record: TapeRound, summary: fx.RoundSummary) -> None:
+        details = self._details.pop(summary.global_step)
+        record.codec = details.codecs.get(None, "")
+        for item in record.contributions:
+            item.rebased = item.learner_id in details.rebased
+            item.codec = details.codecs.get(item.learner_id, "")
+        if details.target is not None:
+            record.rolled_back_to.CopyFrom(version_to(details.target))
             self.note("rollback", summary.rolled_back, fragment=summary.fragment)
 
     def _changed(self, effect: fx.LearnerChanged) -> None:

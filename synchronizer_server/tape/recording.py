@@ -12,6 +12,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -197,20 +198,19 @@ class TapeSession:
     def cut(self, *, sync: bool = False) -> Callable[[], bool]:
         """Takes the records so far and returns a job that writes them on the store's runner."""
         self._record_buffered()
-        if self._state.settings.strategy == AUTO and not self._state.num_fragments:
-            # The header names the strategy, which the first join chooses. A term that ends before
-            # that has nothing to replay, and leaves no tape.
-            return lambda: False
-        writer, payload = self._open(), self._recorder.take()
-        return lambda: writer.write(payload, sync=sync)
-
-    def _open(self) -> TapeWriter:
         if self._writer is None:
-            state, options = self._state, self._options
-            self._header.term.settings_json = settings_json(state.settings.resolved())
-            header = TapeFrame(records=[self._header]).SerializeToString()
-            self._writer = TapeWriter(options.folder, state.term, header, options.max_bytes)
-        return self._writer
+            if self._state.settings.strategy == AUTO and not self._state.num_fragments:
+                # The header names the strategy, which the first join chooses. A term that ends
+                # before that has nothing to replay, and leaves no tape.
+                return lambda: False
+            self._writer = self._new_writer()
+        return partial(self._writer.write, self._recorder.take(), sync=sync)
+
+    def _new_writer(self) -> TapeWriter:
+        state, options = self._state, self._options
+        self._header.term.settings_json = settings_json(state.settings.resolved())
+        header = TapeFrame(records=[self._header]).SerializeToString()
+        return TapeWriter(options.folder, state.term, header, options.max_bytes)
 
     async def run(self, send: Send) -> None:
         """Syncs periodically until cancelled."""
