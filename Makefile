@@ -143,8 +143,8 @@ test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
 
-# The scripts run the tests with PYTHON. The user's value names the Python that .venv is made with,
-# which has none of the packages.
+# The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it
+# names the Python that .venv is made from, which has none of the packages.
 IN_VENV := PYTHON='$(CURDIR)/$(BIN)/python'
 
 .PHONY: test-services

@@ -352,10 +352,9 @@ def is_finite(value: object) -> bool:
         if not value.is_floating_point():
             return True
         local = decoded(local_tensor(value))
-        if local.numel() <= _CHECKED_AT_ONCE:
-            return bool(local.isfinite().all())
         is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
-        slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_flat else [local]  # type: ignore[no-untyped-call]
+        is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
+        slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
         return all(bool(slab.isfinite().all()) for slab in slabs)
     return not isinstance(value, float) or math.isfinite(value)
 

@@ -59,10 +59,6 @@ LEASE_DEADLINE_S: Final = 10.0
 ADMIN_DEADLINE_S: Final = 10.0
 
 _DETAILS_KEY: Final = "grpc-status-details-bin"
-
-# Closed channels linger in reference cycles. A forked process, such as a DataLoader's worker, that
-# collected the last one would wait for ever for gRPC's polling thread, which only its parent has.
-os.register_at_fork(after_in_child=gc.freeze)
 # Trailing metadata may be refused from 8 KiB on. The message travels twice, once percent-encoded
 # (3 bytes each), once with the details (base64).
 _MAX_MESSAGE_BYTES: Final = 900
@@ -95,6 +91,10 @@ _STATUS_REASONS: Final = {
 logger = logging.getLogger(__name__)
 
 Options = list[tuple[str, object]]
+
+# Closed channels linger in reference cycles. A forked process, such as a DataLoader's worker, that
+# collected the last one would wait for ever for gRPC's polling thread, which only its parent has.
+os.register_at_fork(after_in_child=gc.freeze)
 
 
 class Address(NamedTuple):

@@ -40,8 +40,8 @@ def wait_for_the_synchronizers(fleet: Fleet) -> None:
     fleet.kubectl.run(*rollout, timeout_s=PATIENCE_S)
 
 
-def revisions(fleet: Fleet) -> dict[str, object]:
-    """Returns, by uid, what changes when a resource is edited. Helm's history is in Secrets."""
+def resources_of(fleet: Fleet) -> dict[str, object]:
+    """Returns each resource's spec and data by its uid. The Secrets include Helm's history."""
     kinds = "jobs,statefulsets,pods,services,configmaps,secrets,persistentvolumeclaims"
     found = json.loads(fleet.kubectl.run("get", kinds, "--output=json"))["items"]
     return {x["metadata"]["uid"]: (x.get("spec"), x.get("data")) for x in found}
@@ -99,11 +99,11 @@ def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, 
         wait_for_the_synchronizers(fleet)
         fleet.wait_merging(2, since=time.time())
 
-    before = revisions(fleet)
+    before = resources_of(fleet)
     with pytest.raises(AssertionError, match="storage cannot change"):
         upgrade(f"image={images.LEARNER},synchronizer.storage=20Gi")
     fleet.wait_merging(2, since=time.time())
-    assert revisions(fleet) == before
+    assert resources_of(fleet) == before
 
     upgrade(f"synchronizer.image={images.SYNCHRONIZER}")
     assert (tags(fleet, "synchronizer"), tags(fleet, "learner")) == ({images.TAG}, {commit})
