@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, Reason, UsageError
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
     Address,
@@ -296,7 +296,7 @@ class Server:
             await ports.stop()
             if page is not None:
                 await page.stop()
-        return EXIT_OK if node.finished else EXIT_DRAINED
+        return EXIT_OK if node.finished else EXIT_TERMINATED
 
     async def _fail_health_on_stop(self, ports: Ports) -> None:
         """Fails health checks as soon as the process stops, before rounds in flight finish."""
@@ -368,7 +368,7 @@ async def _until_stopped(serving: Awaitable[None]) -> int:
         asyncio.get_running_loop().add_signal_handler(number, work.cancel)
     with contextlib.suppress(asyncio.CancelledError):
         await work
-    return EXIT_DRAINED
+    return EXIT_TERMINATED
 
 
 def _prepare_process(settings: ServerSettings) -> None:

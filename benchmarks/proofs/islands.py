@@ -23,7 +23,7 @@ import click
 import torch
 
 from benchmarks.harness.process import SYNCHRONIZER, Process
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import read_metrics
@@ -154,7 +154,7 @@ def finish(folder: Path, jobs: list[Job], global_steps: int) -> None:
 @click.option("--pause", default=0.2, show_default=True, help="after each inner step, seconds")
 @click.option("--keep", type=click.Path(path_type=Path), help="new folder that keeps the logs")
 def main(*, global_steps: int, pause: float, keep: Path | None) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_DRAINED))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_TERMINATED))
     print(f"2 learners x 2 ranks, gloo, {os.cpu_count()} cores, torch {torch.__version__}\n")
     with contextlib.ExitStack() as stack:
         folder = keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))

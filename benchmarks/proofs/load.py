@@ -37,7 +37,7 @@ import torch
 
 from benchmarks.load.processes import Synchronizer, Values, stub_processes
 from benchmarks.load.stubs import Plan, Tally
-from decoupled_diloco.errors import EXIT_DRAINED, Reason
+from decoupled_diloco.errors import EXIT_TERMINATED, Reason
 from decoupled_diloco.settings import RunSettings
 
 HERE = Path(__file__).parent
@@ -199,7 +199,7 @@ def measure(
                 measured.tally.add(tally)
     finally:
         stack.close()
-        if (code := synchronizer.wait()) != EXIT_DRAINED:
+        if (code := synchronizer.wait()) != EXIT_TERMINATED:
             found.append(f"the synchronizer ended with {code}")
     return measured, found
 

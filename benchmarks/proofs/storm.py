@@ -32,7 +32,7 @@ from typing import Any
 import click
 import torch
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.process.injector import ProcessInjector
@@ -96,7 +96,7 @@ def play(
     write_result(folder, result)
     write_timeline(folder, result, metrics)
     if result.verdict is Verdict.INTERRUPTED:
-        sys.exit(EXIT_DRAINED)
+        sys.exit(EXIT_TERMINATED)
     return result, metrics
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from decoupled_diloco.config.flags import ADDRESSES, INTEGER
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.chaos.exclusive import lock_fleet
@@ -218,7 +218,7 @@ def _run_all(
     for scenario, verdict in zip(loaded, verdicts, strict=False) if len(loaded) > 1 else ():
         runtime.echo(f"{scenario.name}: {verdict}")
     if interruption.why:
-        return EXIT_DRAINED
+        return EXIT_TERMINATED
     return EXIT_OK if all(x == "passed" for x in verdicts) else EXIT_NOT_PASSED
 
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import (
-    EXIT_DRAINED,
     EXIT_INCOMPATIBLE,
     EXIT_OK,
     EXIT_STORAGE,
+    EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     Reason,
@@ -116,7 +116,7 @@ class RestartPolicy:
         """
         if exit_code in HOPELESS | {EXIT_TOLD_TO_LEAVE} or self.restart is Restart.NEVER:
             return None
-        on_purpose = exit_code in (EXIT_OK, EXIT_DRAINED, -signal.SIGTERM)
+        on_purpose = exit_code in (EXIT_OK, EXIT_TERMINATED, -signal.SIGTERM)
         if on_purpose and self.restart is Restart.ON_FAILURE:
             return None
         if num_short_runs > self.max_restarts:

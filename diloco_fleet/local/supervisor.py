@@ -18,8 +18,8 @@ from typing import Final
 
 from decoupled_diloco.errors import (
     CATALOGUE,
-    EXIT_DRAINED,
     EXIT_OK,
+    EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     DilocoError,
     Reason,
@@ -30,7 +30,7 @@ from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_k
 from diloco_fleet.run_files import FleetFile, RunFiles
 from learner_client.monitoring.attempt import library_error_in
 
-_CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_DRAINED, -signal.SIGTERM)
+_CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED, -signal.SIGTERM)
 """Exit codes of a process that stopped cleanly on SIGTERM."""
 
 ENDED_EARLY: Final = "ended early"
@@ -397,7 +397,7 @@ class Supervisor:
 
     def _outcome(self) -> RunOutcome:
         if self._killed:
-            return RunOutcome(name="killed", exit_code=EXIT_DRAINED)
+            return RunOutcome(name="killed", exit_code=EXIT_TERMINATED)
         culprit = self._culprit
         if self._evaluators:
             # The evaluator is done once it has exported the model of the last global step.
@@ -421,7 +421,7 @@ class Supervisor:
             return RunOutcome(name="complete", exit_code=EXIT_OK)
         if self._ended_early:
             return RunOutcome(name=ENDED_EARLY, exit_code=EXIT_OK)
-        return RunOutcome(name="drained", exit_code=EXIT_DRAINED)
+        return RunOutcome(name="drained", exit_code=EXIT_TERMINATED)
 
     def _publish(self) -> None:
         content = FleetFile(

@@ -13,7 +13,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities.data import extract_batch_size
 
-from decoupled_diloco.errors import EXIT_DRAINED, Reason, UsageError
+from decoupled_diloco.errors import EXIT_TERMINATED, Reason, UsageError
 from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.position import continuing
@@ -147,7 +147,7 @@ class DilocoCallback(LearnerCallback, Callback):
         """
         self._joined.close()
         if trainer.received_sigterm:
-            raise self._module("utilities.exceptions").SIGTERMException(EXIT_DRAINED)
+            raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -155,7 +155,7 @@ class DilocoCallback(LearnerCallback, Callback):
         """Leaves the run with the exception as the reason. SIGTERM ends with exit code 143."""
         if isinstance(exception, self._module("utilities.exceptions").SIGTERMException):
             # Lightning's exit code is 0, which a launcher would take for a completed training.
-            exception.code = EXIT_DRAINED
+            exception.code = EXIT_TERMINATED
             if isinstance(self._learner, Island):  # All ranks are between batches, and can save.
                 self._learner.close("SIGTERM")
         self.__exit__(type(exception), exception, exception.__traceback__)

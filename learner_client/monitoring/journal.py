@@ -7,6 +7,7 @@ import math
 import os
 from pathlib import Path
 
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.versions import Version
 from learner_client.core.connection import Change
@@ -31,7 +32,14 @@ class LearnerJournal(Journal):
         super().__init__(path)
         self._versions: dict[int, Version] = {}
         self._calls_at_join = self._total_global_steps = 0
+        self._error: DilocoError | None = None
         self.write("start", pid=os.getpid())
+
+    def on_error(self, error: BaseException | None) -> None:
+        """Records an error of the library once, for the launcher. Others are ignored."""
+        if isinstance(error, DilocoError) and error is not self._error:
+            self._error = error
+            self.write("error", reason=error.reason, message=error.message)
 
     def on_change(self, change: Change) -> None:
         """Records a change of the learner's state."""

@@ -9,7 +9,7 @@ import logging
 import os
 from collections.abc import AsyncGenerator
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError, Reason
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
@@ -200,7 +200,7 @@ async def _run(
         await search.transport.aclose()
     if newest is not None:
         evaluator.export(newest)
-    return EXIT_DRAINED
+    return EXIT_TERMINATED
 
 
 def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:

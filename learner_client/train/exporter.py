@@ -7,7 +7,7 @@ import logging
 import time
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK, DilocoError
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import admin_pb2
 from learner_client.config.addresses import read_addresses
@@ -43,7 +43,7 @@ def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journa
         if is_done or is_fatal(error):
             raise
         logger.warning("stopping without an export: %s", error)
-        return EXIT_DRAINED
+        return EXIT_TERMINATED
     folder = settings.run_dir / "model"
     write_export(model, folder)
     metrics.write("export", global_step=model.global_step, folder=str(folder))
@@ -51,7 +51,7 @@ def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journa
     if settings.upload_to is not None:
         write_export(model, settings.upload_to)
         logger.info("the model is also in %s", settings.upload_to)
-    return EXIT_OK if is_done else EXIT_DRAINED
+    return EXIT_OK if is_done else EXIT_TERMINATED
 
 
 async def _wait_for_end(settings: EvaluatorSettings, stop: StopRequest) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_OK
+from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from learner_client.config.settings import LearnerSettings
@@ -140,7 +140,7 @@ class Trainer:
         )
         if learner.finished:
             return EXIT_OK
-        return self._settings.drained_exit_code if was_drained else EXIT_DRAINED
+        return self._settings.drained_exit_code if was_drained else EXIT_TERMINATED
 
     def _trackers(self, learner: Learner) -> Trackers:
         own = self._settings

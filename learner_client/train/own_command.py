@@ -23,9 +23,9 @@ from typing import Final, cast
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import (
-    EXIT_DRAINED,
     EXIT_OK,
     EXIT_RETRY,
+    EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     Reason,
@@ -122,9 +122,9 @@ def exit_code_for(
     if code == EXIT_OK and (progress.finished or progress.drained):
         return EXIT_TOLD_TO_LEAVE if not progress.finished else EXIT_OK
     if is_stopped:
-        return EXIT_DRAINED
+        return EXIT_TERMINATED
     if code != EXIT_OK and failure.cause is not Cause.OWN:
-        return EXIT_DRAINED if failure.cause is Cause.TERMINATED else EXIT_RETRY
+        return EXIT_TERMINATED if failure.cause is Cause.TERMINATED else EXIT_RETRY
     if code < 0:
         return 128 - code
     error = failure.error

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_DRAINED, EXIT_RETRY
+from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED
 from learner_client.monitoring.attempt import last_error_in, library_error_in
 
 _RANK_ERROR: Final = re.compile(
@@ -70,7 +70,7 @@ def failure_in(output: str, *, has_remote_ranks: bool) -> Failure:
     else:
         explained = {k for k, code in exits.items() if code == 1 and _is_consequence(last)}
     unexplained = {code for rank, code in exits.items() if rank not in explained}
-    if unexplained - {-signal.SIGTERM, EXIT_DRAINED, EXIT_RETRY}:
+    if unexplained - {-signal.SIGTERM, EXIT_TERMINATED, EXIT_RETRY}:
         return Failure(Cause.OWN, "" if _is_consequence(last) else last)
     if unexplained:
         return Failure(Cause.INTERRUPTED if EXIT_RETRY in unexplained else Cause.TERMINATED, last)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 
 
 class StopRequest(threading.Event):
@@ -45,7 +45,7 @@ class StopRequest(threading.Event):
         """
         self.set()
         if not self._is_exit_deferred:
-            raise SystemExit(EXIT_DRAINED)
+            raise SystemExit(EXIT_TERMINATED)
 
 
 def stop_on_signals() -> StopRequest:

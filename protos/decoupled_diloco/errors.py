@@ -25,7 +25,13 @@ EXIT_STORAGE: Final = 74
 EXIT_RETRY: Final = 75
 EXIT_TOLD_TO_LEAVE: Final = 80
 """Exit code of a learner that an operator drained. Supervisors must not restart it."""
-EXIT_DRAINED: Final = 143
+EXIT_TERMINATED: Final = 143
+"""Exit code of a process that stopped on SIGTERM before its work was done."""
+EXIT_DRAINED: Final = EXIT_TERMINATED
+"""The earlier name of `EXIT_TERMINATED`."""
+
+PERMANENT_EXIT_CODES: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
+"""Exit codes that a restart would only repeat."""
 
 
 class Reason(StrEnum):
@@ -288,6 +294,11 @@ class DilocoError(Exception):
     def exit_code(self) -> int:
         """Exit code of a process that ends for this error."""
         return self.entry.exit_code
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether a process that ends for this error would meet it again after a restart."""
+        return self.exit_code in PERMANENT_EXIT_CODES
 
 
 class UsageError(DilocoError, ValueError):

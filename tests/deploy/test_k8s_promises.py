@@ -18,9 +18,9 @@ import yaml
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import (
-    EXIT_DRAINED,
     EXIT_INCOMPATIBLE,
     EXIT_RETRY,
+    EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     DilocoError,
@@ -159,7 +159,7 @@ def test_exit_codes_decide_what_becomes_of_a_learner(folder: str) -> None:
             rules = job["podFailurePolicy"]["rules"][1:]
             codes = {rule["action"]: {*rule["onExitCodes"]["values"]} for rule in rules}
             hopeless = next(iter({*codes} - {"Ignore"}))
-            assert codes["Ignore"] == {EXIT_RETRY, EXIT_DRAINED}
+            assert codes["Ignore"] == {EXIT_RETRY, EXIT_TERMINATED}
             assert codes[hopeless] - {EXIT_TOLD_TO_LEAVE} == {EXIT_USAGE, EXIT_INCOMPATIBLE}
             if hopeless == "FailIndex":
                 assert EXIT_TOLD_TO_LEAVE in codes[hopeless]
@@ -224,7 +224,7 @@ def test_deprecated_owner_becomes_healthy_with_the_settings_of_its_pod() -> None
             until(is_healthy, "the owner answers its probe")
         finally:
             owner.terminate()
-    assert owner.returncode == EXIT_DRAINED
+    assert owner.returncode == EXIT_TERMINATED
 
 
 def test_the_remote_standby_and_the_hub_are_each_others_peers() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.run_files import read_fleet
 from tests.extras.test_extras_s3 import BUCKET, filesystem  # noqa: F401 - starts the server
 from tests.support.deploy.readme_image import readme_script
@@ -69,7 +69,7 @@ class History:
 
 def stop(fleet: Fleet) -> None:
     fleet.interrupt()
-    assert fleet.wait() == EXIT_DRAINED, fleet.text()
+    assert fleet.wait() == EXIT_TERMINATED, fleet.text()
 
 
 @pytest.mark.parametrize(("name", "num_learners", "num_ranks"), [("readme", 2, 1), ("fsdp2", 1, 2)])

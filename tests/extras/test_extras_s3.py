@@ -18,7 +18,7 @@ import safetensors.torch
 
 from benchmarks.harness.process import check_running, wait_for
 from benchmarks.speed.corpus import losses_of, prepare, start_fleet
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
@@ -141,4 +141,4 @@ def test_two_learners_train_from_shards_through_an_outage(tmp_path, monkeypatch)
             assert "retrying" in learner.output()
             assert len({x["incarnation"] for x in learner.answers() if "incarnation" in x}) == 1
             assert losses_of(learner)[-1] < losses_of(learner)[0] / 2
-            assert learner.stop() == EXIT_DRAINED, "a stop does not wait for the server"
+            assert learner.stop() == EXIT_TERMINATED, "a stop does not wait for the server"

@@ -28,7 +28,7 @@ from typing import Any
 import click
 import torch
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.report.figures import percentile
 from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics
@@ -161,7 +161,7 @@ def start(folder: Path, num_learners: int, pace: float) -> Fleet:
 def finish(fleet: Fleet) -> tuple[dict[str, Any], RunMetrics]:
     """Drains a fleet; returns its report and its metrics."""
     fleet.interrupt()
-    if fleet.wait() != EXIT_DRAINED:
+    if fleet.wait() != EXIT_TERMINATED:
         raise SystemExit(f"diloco run did not drain:\n{fleet.text()}")
     return fleet.report(), fleet.metrics()
 
@@ -239,7 +239,7 @@ def print_evidence(found: Evidence, bound_s: float) -> None:
 @click.option("--write/--no-write", default=True, help="write failover.json")
 def main(*, kills: int, learners: int, rounds: int, pace: float, seed: int, write: bool) -> None:
     # Told to stop, it ends its fleets, as after an error.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_DRAINED))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(EXIT_TERMINATED))
     with tempfile.TemporaryDirectory(prefix="proof-failover-") as folder:
         undisturbed = left_alone(Path(folder) / "undisturbed", learners, pace, rounds)
         chance = random.Random(seed)

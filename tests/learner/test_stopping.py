@@ -2,7 +2,7 @@
 
 import pytest
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from learner_client.train.stopping import StopRequest
 
 
@@ -16,7 +16,7 @@ def test_a_request_that_is_held_back_exits_when_the_block_ends():
 
     with pytest.raises(SystemExit) as caught:
         start()
-    assert (finished, caught.value.code) == ([True], EXIT_DRAINED)
+    assert (finished, caught.value.code) == ([True], EXIT_TERMINATED)
 
 
 def test_a_request_after_the_block_exits_at_once():
