@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco import fault_points
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED
@@ -248,8 +248,12 @@ class Learner(Batching):
                 loop undoes the updates.
             SystemExit: this is the second step after SIGTERM, and the loop ignores ``draining``.
         """
-        self._hooks.check_unhooked()
-        self._step(num_tokens, loss, num_samples)
+        try:
+            self._hooks.check_unhooked()
+            self._step(num_tokens, loss, num_samples)
+        except DilocoError as error:  # An island or a trainer's callback never calls __exit__.
+            self._monitor.journal.on_error(error)
+            raise
 
     def record_loss(self, loss: float | torch.Tensor) -> None:
         """Sets the loss that the next inner step reports, for status, metrics and plots.
@@ -511,7 +515,8 @@ class Learner(Batching):
             error = not_joined(self._exchange, self._join_timeout_s)
             self.close("gave up joining")
             raise error from None
-        except BaseException:
+        except BaseException as failure:
+            self._monitor.journal.on_error(failure)
             self.close("gave up joining")
             raise
         if isinstance(worker, Worker):
@@ -547,6 +552,7 @@ class Learner(Batching):
 
     def _on_exit(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
+        self._monitor.journal.on_error(error)
         if kind is not None and issubclass(kind, Exception):
             self._checkpointer.skip_last_checkpoint()
         return termination.reason_for_leaving(kind, error)
@@ -583,7 +589,8 @@ class Learner(Batching):
             error = not_joined(self._exchange, self._join_timeout_s)
             await self.aclose("gave up joining")
             raise error from None
-        except BaseException:
+        except BaseException as failure:
+            self._monitor.journal.on_error(failure)
             await self.aclose("gave up joining")
             raise
         return self
