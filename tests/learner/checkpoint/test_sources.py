@@ -126,8 +126,9 @@ async def started(script, fleet, history, folder, offered):
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("offered", "recover", "winner", "source"), TABLE)
-async def test_the_best_source_on_offer_wins(history, tmp_path, offered, recover, winner, source):
+@pytest.mark.parametrize("row", TABLE, ids=lambda row: "-".join(row[:2]))
+async def test_the_best_source_on_offer_wins(history, tmp_path, row):
+    offered, recover, winner, source = row
     offered = set(offered.split())
     lay_out(history, tmp_path, offered)
     shutil.copytree(history / "store", tmp_path / "store")
