@@ -6,10 +6,13 @@ import gc
 import os
 import signal
 from collections import Counter
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from tests.support.programs import MissingProgram
 
 pytest_plugins = ["tests.support.forking.plugin", "tests.support.temporary_files"]
 
@@ -89,6 +92,18 @@ def _sort_long_files_first(items: list[pytest.Item]) -> None:
     turns = {path: index / len(others) for index, path in enumerate(others)}
     turns |= {path: FLEETS_BEGIN_WITHIN * index / len(fleets) for index, path in enumerate(fleets)}
     items.sort(key=lambda item: (turns[item.path], names[item.path]))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """CI runs the fast tests without optional programs, so it would always skip such a test."""
+    report = yield
+    if call.excinfo and call.excinfo.errisinstance(MissingProgram) and tier_of(item) == "fast":
+        report.outcome = "failed"
+        report.longrepr = f"mark this test `integration`: {call.excinfo.value}"
+    return report
 
 
 def pytest_collection_finish() -> None:

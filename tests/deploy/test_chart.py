@@ -28,12 +28,10 @@ from tests.support.deploy.chart import (
     install_notes,
     render,
     render_text,
-    require_helm,
 )
 from tests.support.deploy.manifests import (
     ROOT,
     build,
-    builder,
     environment,
     find,
     name_of,
@@ -44,7 +42,6 @@ from tests.support.deploy.manifests import (
 
 pytestmark = pytest.mark.integration
 
-require_helm()
 
 COMMAND = {"command": ["python", "train.py"]}
 CERT_MANAGER = {"tls": {"mode": "cert-manager"}}
@@ -192,8 +189,6 @@ OVERLAYS = {
 
 @pytest.mark.parametrize("folder", OVERLAYS)
 def test_the_chart_and_the_overlays_agree(folder):
-    if missing := builder()[1]:
-        pytest.skip(missing)
     values = {**OVERLAYS[folder], **NO_CHECKPOINTS, "priorityClasses": True}
     own = {**values.get("synchronizer", {}), "image": "decoupled-diloco/synchronizer:dev"}
     chart, overlay = comparable(render(**values | {"synchronizer": own})), comparable(build(folder))
@@ -203,8 +198,6 @@ def test_the_chart_and_the_overlays_agree(folder):
 
 
 def test_the_chart_and_the_components_run_a_command_alike():
-    if missing := builder()[1]:
-        pytest.skip(missing)
     values = NO_CHECKPOINTS | {"networkPolicy": {"allowHttps": True}}
     chart = render(command="python /app/train.py", learners=3, **values)
     overlay = build("overlays/local-own-command")

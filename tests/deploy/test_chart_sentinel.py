@@ -15,7 +15,7 @@ from decoupled_diloco.errors import DilocoError
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
 from tests.support.chaos.bench import until
-from tests.support.deploy.chart import render, require_helm
+from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, environment, find
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.tls_files import Authority
@@ -29,7 +29,6 @@ pytestmark = [
     ),
 ]
 
-require_helm()
 
 PASSWORD = "se/cr+et#@="
 

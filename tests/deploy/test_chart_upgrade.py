@@ -2,16 +2,14 @@
 
 import json
 import shutil
-import subprocess
 
 import pytest
 
-from tests.support.deploy.chart import CHART, render, require_helm
+from tests.support.deploy.chart import CHART, helm, render
 from tests.support.deploy.manifests import of_kind
 
 pytestmark = pytest.mark.integration
 
-require_helm()
 
 INSTALLED = {
     "image": "train:1",
@@ -36,9 +34,8 @@ def upgrade(tmp_path):
         for kind in ("Job", "PersistentVolumeClaim", "StatefulSet"):
             bound = (x | {"status": {"phase": "Bound"}} for x in of_kind(live, kind))
             (chart / kind).write_text(json.dumps({x["metadata"]["name"]: x for x in bound}))
-        command = ("helm", "template", chart, "--values=-", f"--set=image=train:2,{change}")
-        given = json.dumps(INSTALLED)
-        done = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
+        flags = ("--values=-", f"--set=image=train:2,{change}")
+        done = helm("template", chart, *flags, given=json.dumps(INSTALLED))
         return done.stderr if done.returncode else ""
 
     return upgrade

@@ -13,12 +13,10 @@ from tests.support.deploy.manifests import (
     find,
     of_kind,
     pods,
-    require_builder,
 )
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
 

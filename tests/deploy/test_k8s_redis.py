@@ -15,14 +15,13 @@ import pytest
 
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
-from tests.support.deploy.manifests import ROOT, Resource, build, environment, find, require_builder
+from tests.support.deploy.manifests import ROOT, Resource, build, environment, find
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.synchronizer.redis_server import free_port
 from tests.support.tls_files import Authority
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 
 PASSWORD = "secret"
 SYSTEM_REDIS = shutil.which("redis-server", path=os.defpath)

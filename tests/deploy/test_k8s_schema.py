@@ -8,11 +8,10 @@ import warnings
 
 import pytest
 
-from tests.support.deploy.manifests import FOLDERS, build, name_of, require_builder
+from tests.support.deploy.manifests import FOLDERS, build, name_of
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 kubernetes_validate = pytest.importorskip(
     "kubernetes_validate", reason="kubernetes-validate, which has the schemas, is not installed"
 )

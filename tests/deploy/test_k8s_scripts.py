@@ -241,9 +241,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 def test_the_manifests_of_the_cluster_tests_are_consistent(
     cluster: Cluster, has_storage: bool, tmp_path: Path
 ) -> None:
-    command, missing = builder()
-    if missing:
-        pytest.skip(missing)
+    command = builder()
     cluster.__dict__["has_storage"] = has_storage
     (tmp_path / "kustomization.yaml").write_text(json.dumps(cluster.overlay(str(tmp_path))))
     done = subprocess.run((*command, tmp_path), capture_output=True, text=True, check=False)

@@ -14,13 +14,11 @@ from tests.support.deploy.manifests import (
     matches,
     of_kind,
     pods,
-    require_builder,
     walk,
 )
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 
 SYNCHRONIZERS = ("synchronizer-0", "synchronizer-1")
 POD_NAME = "statefulset.kubernetes.io/pod-name"

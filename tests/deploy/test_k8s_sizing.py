@@ -19,12 +19,10 @@ from tests.support.deploy.manifests import (
     environment,
     pods,
     quantity,
-    require_builder,
 )
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 
 DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
 SIZING = " ".join(DEPLOY.partition("## Sizing")[2].partition("\n## ")[0].split())

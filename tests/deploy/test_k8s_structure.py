@@ -16,12 +16,9 @@ from tests.support.deploy.manifests import (
     jobs_of,
     of_kind,
     pods,
-    require_builder,
 )
 
 pytestmark = pytest.mark.integration
-
-require_builder()
 
 
 @pytest.mark.parametrize("folder", FOLDERS)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +26,7 @@ from synchronizer_server.core.effects import Outcome
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.http.metrics import STATES
 from synchronizer_server.stats.metric_table import TABLE as SYNCHRONIZER
+from tests.support.programs import require
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = ROOT / "compose" / "observability"
@@ -242,15 +242,14 @@ def test_provisioned_paths_match_the_mounts():
 
 
 def promtool(*arguments: str, given: bytes = b"") -> None:
-    program = shutil.which("promtool")
-    if program is None:
-        pytest.skip("promtool is not on PATH; Debian has it in the package prometheus")
+    require("promtool", "Debian has it in the package prometheus")
     done = subprocess.run(
-        [program, *arguments], check=False, capture_output=True, input=given, timeout=60
+        ["promtool", *arguments], check=False, capture_output=True, input=given, timeout=60
     )
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("table", [SYNCHRONIZER, LEARNER])
 def test_promtool_finds_nothing_wrong_with_names_and_texts(table):
     sheet = Sheet(table)
@@ -273,6 +272,7 @@ def test_every_alert_has_a_case_in_which_it_fires():
     assert {x["alertname"] for x in asked if x["exp_alerts"]} == {x["alert"] for x in ALERTS}
 
 
+@pytest.mark.integration
 def test_promtool_accepts_configuration_and_rules():
     promtool("check", "config", str(FOLDER / "prometheus.yml"))
 
@@ -282,6 +282,7 @@ def test_alerts_fire_when_they_should_and_not_before():
     promtool("test", "rules", str(RULES_TEST))
 
 
+@pytest.mark.integration
 def test_promtool_can_read_every_query_of_the_dashboard(tmp_path):
     asked = [
         re.sub(r"\$__\w*interval", "1m", target["expr"]).replace("$learner", ".*")

@@ -19,11 +19,13 @@ STAGES = WORKFLOW["jobs"]["stage"]["strategy"]["matrix"]["stage"]
 def run_ci(tmp_path):
     """Runs a copy of the script with fake programs; returns its exit code and the targets made."""
     programs = {
-        "make": 'echo "$1" >>made; [ "$1" != "$FAILING" ]',
+        "make": 'echo "$1" >>made; command -v helm >"$1.helm"; [ "$1" != "$FAILING" ]',
         "container-tests.sh": '[ images != "$FAILING" ]',
         "setup.sh": "echo true",
         "apt-get": "",
         "micromamba": "",
+        "dpkg": "",
+        "helm": "",
     }
     folder = tmp_path / "scripts"
     folder.mkdir()
@@ -53,6 +55,11 @@ def test_a_stage_runs_alone(run_ci, stage):
 @pytest.mark.parametrize("stage", ["kernels", *STAGES])
 def test_a_failed_stage_fails_the_run(run_ci, stage):
     assert run_ci(failing=stage)[0] == 1
+
+
+def test_only_the_fast_tests_run_without_an_installed_optional_program(run_ci, tmp_path):
+    assert run_ci()[0] == 0
+    assert [x for x in STAGES if not (tmp_path / f"{x}.helm").read_text()] == ["test"]
 
 
 def test_a_failed_early_image_build_is_left_to_the_container_stage(run_ci):

@@ -23,10 +23,10 @@ from diloco_fleet.commands import chaos
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import DRAIN, FREEZE, KILL, inject_into_pods, until
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of, serving, write_config
-from tests.support.deploy.chart import render, require_helm
+from tests.support.deploy.chart import render
 from tests.support.messages import mentions
 
-require_helm()
+pytestmark = pytest.mark.integration
 
 VALUES = {
     "command": "torchrun train.py",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +23,7 @@ from diloco_fleet.chaos.targets import is_shard
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import FREEZE, NO_REDIS
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
-from tests.support.deploy.manifests import build, require_builder
+from tests.support.deploy.manifests import build
 
 COMPONENTS: Final = Path(__file__).parents[3] / "k8s" / "components"
 MESH: Final = COMPONENTS / "chaos" / "mesh"
@@ -75,17 +75,11 @@ def test_policies_pass_over_the_label_by_which_pods_are_cut_off() -> None:
     assert f"{{key: {CUT}, operator: DoesNotExist}}" in text
 
 
-@pytest.fixture(scope="module")
-def builds() -> Callable[[str], list[dict[str, Any]]]:
-    """Returns the kustomize builds of folders in k8s/."""
-    require_builder()
-    return build
-
-
+@pytest.mark.integration
 def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
-    fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
+    fake: FakeCluster, cluster: Cluster
 ) -> None:
-    fake.lay_out(builds("tests/local-chaos"))
+    fake.lay_out(build("tests/local-chaos"))
     fleet = KubernetesFleet([cluster])
     learners = {f"learner-{index}" for index in range(3)}
     synchronizers = {"synchronizer-0", "synchronizer-1"}
@@ -100,10 +94,11 @@ def test_the_shipped_fleet_is_known_by_its_names_and_what_it_writes_is_found(
     assert len(fake.executed) == len(fleet.names()) - 1, "of all but Redis"
 
 
+@pytest.mark.integration
 def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
-    fake: FakeCluster, cluster: Cluster, builds: Callable[[str], list[dict[str, Any]]]
+    fake: FakeCluster, cluster: Cluster
 ) -> None:
-    fake.lay_out(builds("tests/local-shards"))
+    fake.lay_out(build("tests/local-shards"))
     fleet = KubernetesFleet([cluster])
     assert {x: fleet.pod(x)["metadata"]["name"] for x in fleet.names() if is_shard(x)} == {
         "shard-0": "synchronizer-0-shard-0",
@@ -124,14 +119,14 @@ def test_shards_of_the_component_have_the_names_of_diloco_run_and_can_be_killed(
     ("folder", "refused"),
     [("overlays/local", True), ("tests/local-chaos", False), ("tests/local-shards", False)],
 )
+@pytest.mark.integration
 def test_the_component_lets_the_shipped_fleet_be_cut(
     fake: FakeCluster,
     cluster: Cluster,
-    builds: Callable[[str], list[dict[str, Any]]],
     folder: str,
     refused: bool,
 ) -> None:
-    fake.lay_out(builds(folder))
+    fake.lay_out(build(folder))
     pod_injector = KubernetesInjector([cluster], NOWHERE)
     assert ("k8s/components/chaos" in pod_injector.refusal(CUT_OFF)) == refused
     if not refused:

@@ -5,31 +5,36 @@ from __future__ import annotations
 import functools
 import json
 import os
-import shutil
 import subprocess
 from pathlib import Path
 
-import pytest
 import yaml
 
 from tests.support.deploy.manifests import K8S, Resource
+from tests.support.programs import require
 
 CHART = K8S / "chart"
 IMAGE = "decoupled-diloco/learner:dev"
 
 
-def require_helm() -> None:
-    """Skips a module where the chart cannot be rendered."""
-    if shutil.which("helm") is None:
-        pytest.skip("helm is not on PATH (conda-forge: kubernetes-helm)", allow_module_level=True)
+def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
+    """Runs helm without a cluster, or skips the test if it is missing."""
+    require("helm", "conda-forge has it as kubernetes-helm")
+    return subprocess.run(
+        ("helm", *map(str, arguments)),
+        input=given,
+        env={**os.environ, "KUBECONFIG": os.devnull},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
 
 @functools.cache
 def helm_template(values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
     """Runs ``helm template`` with the text of a values file."""
     flags = ("--namespace=diloco", "--kube-version=1.29.0", "--values=-")
-    command = ("helm", "template", "run", str(chart), *flags)
-    return subprocess.run(command, input=values, capture_output=True, text=True, check=False)
+    return helm("template", "run", chart, *flags, given=values)
 
 
 def render_text(values: str, chart: Path = CHART) -> list[Resource]:
@@ -47,14 +52,7 @@ def render(**values: object) -> list[Resource]:
 
 def install_notes(**values: object) -> str:
     """The notes that Helm prints after an install. No cluster is contacted."""
-    command = ("helm", "install", "run", str(CHART), "--dry-run=client", "--values=-")
-    done = subprocess.run(
-        command,
-        input=json.dumps({"image": IMAGE, **values}),
-        env={**os.environ, "KUBECONFIG": os.devnull},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    given = json.dumps({"image": IMAGE, **values})
+    done = helm("install", "run", CHART, "--dry-run=client", "--values=-", given=given)
     assert done.returncode == 0, done.stderr
     return done.stdout.partition("\nNOTES:\n")[2]

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
+
+from tests.support.programs import MissingProgram
 
 ROOT = Path(__file__).resolve().parents[3]
 K8S = ROOT / "k8s"
@@ -31,8 +32,8 @@ Labels = Mapping[str, str]
 
 
 @functools.cache
-def builder() -> tuple[tuple[str, ...], str]:
-    """The command that builds a folder, and why there is none."""
+def builder() -> tuple[str, ...]:
+    """The command that builds a folder. Skips the test if there is none."""
     found = []
     for program, asked, command in (
         ("kubectl", ("version", "--client", "--output=json"), ("kubectl", "kustomize")),
@@ -44,26 +45,22 @@ def builder() -> tuple[tuple[str, ...], str]:
         version = json.loads(told)["kustomizeVersion"] if program == "kubectl" else told.strip()
         numbers = re.match(r"v?(\d+)\.(\d+)", version)
         if numbers and tuple(map(int, numbers.groups())) >= NEEDED:
-            return command, ""
+            return command
         found.append(f"{program} has kustomize {version or 'of no known version'}")
     needed = ".".join(map(str, NEEDED))
-    return (), f"kustomize {needed} or later is missing: {'; '.join(found) or 'no kubectl here'}"
+    why = "; ".join(found) or "no kubectl here"
+    raise MissingProgram(f"kustomize {needed} or later is missing: {why}")
 
 
 def require_builder() -> None:
-    """Skips a module where nothing can build k8s/."""
-    _, missing = builder()
-    if missing:
-        pytest.skip(missing, allow_module_level=True)
+    """Does nothing, because `build` skips a test."""
 
 
 @functools.cache
 def _text(folder: str) -> str:
     """The built manifests, as JSON."""
-    command, missing = builder()
-    assert command, missing
     done = subprocess.run(
-        (*command, str(K8S / folder)), capture_output=True, text=True, check=False
+        (*builder(), str(K8S / folder)), capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, f"{folder}: {done.stderr}"
     # Deprecated fields are reported here.
