@@ -2,9 +2,10 @@
 
     .venv-integrations/bin/python -m tests.compatibility.record RELEASE [PART...]
 
-The parts are ``surface`` and ``files``, and from 0.2.0 on ``shards`` and ``chart``. Run it only to
-record more than is recorded already. It extracts the release's commit from the git history
-and calls itself again with that source first on the path.
+The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, and from 0.3.0 on
+``sharded-snapshot``, ``index`` and ``islands``. Run it only to record more than is recorded
+already. It extracts the release's commit from the git history and calls itself again with that
+source first on the path.
 """
 
 from __future__ import annotations
@@ -167,6 +168,33 @@ def record_shards(source: Source, target: Path) -> None:
     record_store(target / "format-3")
 
 
+def record_sharded_snapshot(_source: Source, target: Path) -> None:
+    """A snapshot whose files the shards wrote."""
+    from tests.compatibility.record_shards import record_snapshot, record_store
+
+    record_store(target / "format-4", record_snapshot, "snapshot")
+
+
+def record_index(source: Source, target: Path) -> None:
+    """A real run on an indexed corpus, which mixes two sources by weight."""
+    run, text = Path("indexed"), (ROOT / "LICENSE").read_text()
+    run.mkdir()
+    (run / "a.txt").write_text(text[:6000])
+    (run / "b.txt").write_text(text[6000:])
+    settings = _SETTINGS.format(run="total_global_steps = 8", fleet='data_weights = ["7,3"]')
+    (run / "fleet.toml").write_text(settings.replace('"LICENSE"', '"a.txt", "b.txt"'))
+    source.run("diloco_fleet.cli", "run", "--run-dir", "run", "--config", "fleet.toml", folder=run)
+    _keep(run, "fleet.toml *.txt run/config.toml run/data run/store/tape", target)
+    _write(target / run / "readings.json", {"replay": stored.replay_hash(source, run / "run")})
+
+
+def record_islands(_source: Source, target: Path) -> None:
+    """The checkpoints of a learner and of islands, and an island's own state."""
+    from tests.compatibility.record_checkpoints import record
+
+    record(target / "checkpoint-2")
+
+
 def record_chart(source: Source, target: Path) -> None:
     """The chart's defaults and schema, and what it renders for the manual's values. Needs helm."""
     chart, folder = source.root / "k8s/chart", target / "chart"
@@ -256,6 +284,9 @@ _PARTS = {
     "surface": record_surface,
     "files": record_files,
     "shards": record_shards,
+    "sharded-snapshot": record_sharded_snapshot,
+    "index": record_index,
+    "islands": record_islands,
     "chart": record_chart,
 }
 

@@ -46,7 +46,7 @@ def export_digest(source) -> str:
     return hashlib.sha256(b"".join(shard_kit.exported(source)[1])).hexdigest()
 
 
-async def _record_snapshot(folder: Path) -> dict[str, object]:
+async def record_snapshot(folder: Path) -> dict[str, object]:
     """The readings come from the shards and their stores, not from the snapshot."""
     with tempfile.TemporaryDirectory() as store:
         async with shard_kit.scripted(Path(store), 2, snapshots=folder) as fleet:
@@ -76,5 +76,5 @@ def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 if __name__ == "__main__":
-    kinds = {"store": (SHARDED, _record), "snapshot": (SNAPSHOT, _record_snapshot)}
+    kinds = {"store": (SHARDED, _record), "snapshot": (SNAPSHOT, record_snapshot)}
     record_store(*kinds[sys.argv[1]], name=sys.argv[1])

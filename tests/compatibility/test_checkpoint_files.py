@@ -57,7 +57,10 @@ def test_a_state_without_further_objects_keeps_the_released_format(release):
 
 
 @pytest.mark.integration
-def test_a_release_refuses_every_file_and_names_the_format(files, sources):
+@pytest.mark.parametrize(
+    "sources", ["0.1.0", pytest.param("0.2.0", marks=pytest.mark.release)], indirect=True
+)
+def test_an_earlier_release_refuses_every_file_and_names_the_format(files, sources):
     cases.restart("plain", str(files / "today"), 1)
     environment = sources["released"].environment()
     said = subprocess.check_output([sys.executable, "-c", LOAD], cwd=files, env=environment)

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 
 from diloco_fleet.cli import diloco
 from learner_client.integrations.dcp import load_checkpoint
+from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
     PATIENCE_S,
@@ -21,6 +22,7 @@ from tests.compatibility.versions import (
     TODAY,
     readings_of,
     recorded,
+    releases_from,
     surface_of,
 )
 
@@ -106,6 +108,12 @@ def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
     )
 
 
+@pytest.mark.parametrize("release", releases_from("0.3.0"))
+def test_replayed_tape_has_damped_rounds(release):
+    """Thus the tests of the decisions and of the bits cover damping."""
+    assert any(x.round.damping for x in Tape(recorded(release) / "disturbed/store/tape"))
+
+
 @pytest.mark.usefixtures("same_kernels")
 @pytest.mark.parametrize("name", RUNS)
 def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_path):
@@ -119,9 +127,13 @@ def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_pat
     [
         pytest.param("0.1.0", (), id="0.1.0-store", marks=pytest.mark.release),
         pytest.param("0.1.0", ("--snapshot", "latest"), id="0.1.0-snapshot"),
-        pytest.param("0.2.0", (), id="0.2.0-store"),
+        pytest.param("0.2.0", (), id="0.2.0-store", marks=pytest.mark.release),
         pytest.param(
             "0.2.0", ("--snapshot", "latest"), id="0.2.0-snapshot", marks=pytest.mark.release
+        ),
+        pytest.param("0.3.0", (), id="0.3.0-store"),
+        pytest.param(
+            "0.3.0", ("--snapshot", "latest"), id="0.3.0-snapshot", marks=pytest.mark.release
         ),
     ],
 )

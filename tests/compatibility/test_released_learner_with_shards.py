@@ -8,7 +8,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from diloco_fleet.local.plan import free_ports
-from tests.compatibility.versions import TODAY
+from tests.compatibility.versions import TODAY, releases_from
 from tests.support.fleet.sharded import LOOP
 from tests.support.fleet.view import read_lines
 
@@ -21,8 +21,11 @@ GLOBAL_STEPS = 12
     ("sources", "leader_version", "first_shard_version"),
     [
         ("0.1.0", "today", "today"),
-        pytest.param("0.2.0", "today", "released", marks=pytest.mark.release),
-        pytest.param("0.2.0", "released", "released", marks=pytest.mark.release),
+        *(
+            pytest.param(release, leader, "released", marks=pytest.mark.release)
+            for release in releases_from("0.2.0")
+            for leader in ("today", "released")
+        ),
     ],
     indirect=["sources"],
 )

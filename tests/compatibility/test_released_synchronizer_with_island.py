@@ -1,4 +1,4 @@
-"""An island trains under a release's synchronizer, which takes no parts, as one process does."""
+"""An island trains under a release's synchronizer as one process does, with or without parts."""
 
 from __future__ import annotations
 

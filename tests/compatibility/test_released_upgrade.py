@@ -19,11 +19,12 @@ from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import TODAY
+from tests.compatibility.versions import RELEASES, TODAY
 from tests.support.fleet.view import read_lines, wait_for
 
 pytestmark = pytest.mark.integration
 
+*EARLIER, NEWEST = RELEASES
 LEARNERS = {"learner-0", "learner-1"}
 NUM_ROUNDS = 8
 """Two full syncs, within which every fragment is logged and checkpointed."""
@@ -106,7 +107,9 @@ class MixedFleet:
 
 
 @pytest.mark.parametrize(
-    "sources", [pytest.param("0.1.0", marks=pytest.mark.release), "0.2.0"], indirect=True
+    "sources",
+    [*(pytest.param(x, marks=pytest.mark.release) for x in EARLIER), NEWEST],
+    indirect=True,
 )
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]

@@ -18,14 +18,14 @@ from tests.compatibility import stored
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SHARDED, states_of
 from tests.compatibility.test_released_files import output_of
-from tests.compatibility.versions import TODAY, recorded
+from tests.compatibility.versions import TODAY, recorded, releases_from
 from tests.support.synchronizer.shard_kit import Model, running
 
-RUN = recorded("0.2.0") / "sharded"
+RELEASES = releases_from("0.2.0")
 
 
 @pytest.mark.parametrize(
-    "folder", [SHARDED, recorded("0.2.0") / "format-3"], ids=["first", "0.2.0"]
+    "folder", [SHARDED, *(recorded(x) / "format-3" for x in RELEASES)], ids=["first", *RELEASES]
 )
 @pytest.mark.parametrize("num_shards", [2, 3])
 @pytest.mark.asyncio
@@ -56,15 +56,17 @@ async def test_released_store_moves_into_shards_and_back_unchanged(release, tmp_
     assert stored_vectors() == released
 
 
-def test_released_sharded_run_exports_the_same_model(tmp_path):
-    output_of("export", RUN, "--out", tmp_path)
-    weights = json.loads((RUN / "readings.json").read_text())["weights"]
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_sharded_run_exports_the_same_model(release, tmp_path):
+    run = recorded(release) / "sharded"
+    output_of("export", run, "--out", tmp_path)
+    weights = json.loads((run / "readings.json").read_text())["weights"]
     assert stored.digests(load_file(tmp_path / "model.safetensors")) == weights
 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("same_kernels")
-@pytest.mark.parametrize("release", ["0.2.0"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_released_sharded_run_resumes_with_its_momentum(release, tmp_path):
     run = shutil.copytree(recorded(release) / "sharded", tmp_path / "sharded")
     TODAY.run(

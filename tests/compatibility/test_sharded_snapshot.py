@@ -13,26 +13,28 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.node.restore import restore_store
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SNAPSHOT, export_digest, states_of
-from tests.compatibility.versions import extract_released
+from tests.compatibility.versions import extract_released, recorded, releases_from
 from tests.support.synchronizer.shard_kit import running, scripted, settings_for
 
 pytestmark = pytest.mark.asyncio
 
-READINGS = json.loads((SNAPSHOT / "readings.json").read_text())
+FOLDERS = {"first": SNAPSHOT} | {x: recorded(x) / "format-4" for x in releases_from("0.3.0")}
 RUN_ID = settings_for().run_id
 
 
 @pytest.mark.parametrize("num_shards", [2, 3])
-async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, num_shards):
+@pytest.mark.parametrize("folder", FOLDERS.values(), ids=FOLDERS)
+async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, folder, num_shards):
+    readings = json.loads((folder / "readings.json").read_text())
     snapshots, store = tmp_path / "snapshots", tmp_path / "store"
-    with tarfile.open(SNAPSHOT / "snapshot.tar.xz") as archive:
+    with tarfile.open(folder / "snapshot.tar.xz") as archive:
         archive.extractall(snapshots, filter="data")
-    assert export_digest(snapshots / READINGS["snapshot"]) == READINGS["export"]
+    assert export_digest(snapshots / readings["snapshot"]) == readings["export"]
     restore_store(store, RUN_ID, snapshots, "latest")
-    assert export_digest(store) == READINGS["export"]
+    assert export_digest(store) == readings["export"]
     async with running(store, num_shards) as replica:
         assert replica.committed == 5
-        assert vector_digests(await states_of(replica)) == READINGS["vectors"]
+        assert vector_digests(await states_of(replica)) == readings["vectors"]
 
 
 def restore_with(source, store):

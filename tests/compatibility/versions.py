@@ -14,9 +14,15 @@ from pathlib import Path
 
 from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
-RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66"}
+RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66", "0.3.0": "7cc3edb"}
 """The commit of each release."""
 PATIENCE_S = 280.0
+
+
+def releases_from(first: str) -> list[str]:
+    """A release and all later ones."""
+    names = list(RELEASES)
+    return names[names.index(first) :]
 
 
 def recorded(release: str) -> Path:

@@ -1,0 +1,29 @@
+"""A release's indexed corpus gives the same batches today, and its sources the same corpus."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.compatibility import stored
+from tests.compatibility.test_released_files import copy_of, output_of
+from tests.compatibility.versions import TODAY, releases_from
+
+pytestmark = pytest.mark.parametrize("release", releases_from("0.3.0"))
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("same_kernels")
+def test_tape_replays_bit_for_bit_on_the_mixture(release, tmp_path):
+    folder = copy_of(release, "indexed", tmp_path)
+    readings = json.loads((folder / "readings.json").read_text())
+    assert stored.replay_hash(TODAY, folder / "run") == readings["replay"]
+
+
+def test_preparing_again_gives_the_same_hash(release, tmp_path, monkeypatch):
+    folder = copy_of(release, "indexed", tmp_path)
+    monkeypatch.chdir(folder)
+    output_of("prepare", "--run-dir", "again", "--config", "fleet.toml")
+    old, new = (json.loads((folder / x / "data/corpus.json").read_text()) for x in ("run", "again"))
+    assert (new["format_version"], new["hash"]) == (2, old["hash"])
