@@ -22,7 +22,7 @@ from decoupled_diloco.config.loading import (
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.telemetry.logs import configure_logging
 from learner_client.config.settings import EvaluatorSettings, LearnerSettings
-from learner_client.train.own_command import run_command
+from learner_client.launcher.container import run_command
 from learner_client.train.stopping import stop_on_signals
 
 T = TypeVar("T")

@@ -31,9 +31,8 @@ from diloco_fleet.local.user_command import (
     num_ranks,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, shard_name
-from learner_client.integrations.launching import integration_variables
 from learner_client.integrations.trackers import check_trackers
-from learner_client.train.own_command import torchrun_stop_variable
+from learner_client.launcher.environment import command_variables, setting_variables
 
 MAX_LOCAL_LEARNERS: Final = 256
 """Maximum number of local learners. Each is a process that loads its own PyTorch."""
@@ -143,23 +142,23 @@ class _Planner:
     def learner_variables(self, index: int, address: str) -> dict[str, str]:
         """The variables that connect any learner to the fleet, whatever its program."""
         fleet = self.resolved.fleet.value
-        values = {
-            "ADDRESS": address,
-            "LEARNER_ID": _learner_name(index),
-            "RECOVER": fleet.recover,
-            "SNAPSHOTS": self.snapshots,
-            "STOP_TIMEOUT_S": repr(fleet.time_to_save_s),
+        values: dict[str, object] = {
+            "address": address,
+            "learner_id": _learner_name(index),
+            "recover": fleet.recover,
+            "snapshots": self.snapshots,
+            "stop_timeout_s": fleet.time_to_save_s,
         }
         if fleet.recover != "params":
-            values["CHECKPOINTS"] = str(fleet.checkpoints or self.files.checkpoints)
-            values["CHECKPOINT_EVERY_S"] = repr(fleet.checkpoint_every_s)
+            values["checkpoints"] = fleet.checkpoints or self.files.checkpoints
+            values["checkpoint_every_s"] = fleet.checkpoint_every_s
         if fleet.step_timeout_s:
-            values["STEP_TIMEOUT_S"] = repr(fleet.step_timeout_s)
+            values["step_timeout_s"] = fleet.step_timeout_s
         if fleet.pace:
-            values["PACE"] = repr(fleet.pace)
+            values["pace"] = fleet.pace
         if factor := fleet.slow_factors().get(index):
-            values["SLOW"] = repr(factor)
-        return {ENV_PREFIX + name: value for name, value in values.items()}
+            values["slow"] = factor
+        return setting_variables(values)
 
     def trainers(self, address: str) -> tuple[ProcessSpec, ...]:
         """The learners as processes of the shipped trainer."""
@@ -198,12 +197,15 @@ class _Planner:
             variables = {
                 **inherited_variables(environ, index),
                 **self.learner_variables(index, address),
-                f"{ENV_PREFIX}RUN_ID": self.resolved.run.value.run_id,
-                f"{ENV_PREFIX}JOURNAL": str(journal),
-                **integration_variables(fleet.integration, environ),
+                **setting_variables({"run_id": self.resolved.run.value.run_id}),
+                **command_variables(
+                    environ,
+                    journal=journal,
+                    integration=fleet.integration,
+                    stop_timeout_s=fleet.time_to_save_s,
+                ),
                 **gpus,
                 **TORCHRUN_VARIABLES,
-                **torchrun_stop_variable(fleet.time_to_save_s, environ),
                 "MASTER_PORT": str(ports[index]),
                 "PWD": str(fleet.directory),
             }

@@ -14,12 +14,11 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import (
-    EXIT_INCOMPATIBLE,
     EXIT_OK,
-    EXIT_STORAGE,
     EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
-    EXIT_USAGE,
+    PERMANENT_EXIT_CODES,
+    DilocoError,
     Reason,
     UsageError,
 )
@@ -28,10 +27,9 @@ from decoupled_diloco.telemetry.segments import copy_to_segment
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import KILL_TREE, reaper_command
 from diloco_fleet.run_files import ProcessEntry
-from learner_client.monitoring.attempt import Attempt, AttemptProgress
-
-HOPELESS: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STORAGE})
-"""Exit codes that a restart would only repeat."""
+from learner_client.launcher.attempt import Attempt, AttemptProgress
+from learner_client.launcher.output import failure_in
+from learner_client.launcher.verdict import judge
 
 STABLE_S: Final = 30.0
 """A process that ran this long has its restart backoff reset."""
@@ -95,7 +93,7 @@ class RestartPolicy:
     """Decides whether and when a process that exited is restarted.
 
     Attributes:
-        restart: which exits are followed by a restart. The ``HOPELESS`` exit codes and that of a
+        restart: which exits are followed by a restart. The ``PERMANENT_EXIT_CODES`` and that of a
             drained learner never are.
         max_restarts: limit on consecutive runs that are shorter than ``STABLE_S``.
         max_wait_s: upper bound of the backoff, which doubles with each restart.
@@ -114,7 +112,10 @@ class RestartPolicy:
             exit_code: exit code of the process, or the negated signal number.
             num_short_runs: consecutive runs shorter than ``STABLE_S``, including this one.
         """
-        if exit_code in HOPELESS | {EXIT_TOLD_TO_LEAVE} or self.restart is Restart.NEVER:
+        if (
+            exit_code in PERMANENT_EXIT_CODES | {EXIT_TOLD_TO_LEAVE}
+            or self.restart is Restart.NEVER
+        ):
             return None
         on_purpose = exit_code in (EXIT_OK, EXIT_TERMINATED, -signal.SIGTERM)
         if on_purpose and self.restart is Restart.ON_FAILURE:
@@ -137,6 +138,8 @@ class Process:
         self.attempt = Attempt(spec.log, spec.journal)
         self.failure = ""
         """Why a user's command is not restarted, if its exit code does not explain that."""
+        self.error: DilocoError | None = None
+        """The permanent error of the library that ended a user's command."""
         self._policy = policy
         self._pid: int | None = None
         self._has_reaper = spec.journal is not None and sys.platform == "linux"
@@ -250,12 +253,17 @@ class Process:
     def _final_state_of_command(self, exit_code: int, progress: AttemptProgress) -> State | None:
         """The state after an exit of a user's command; None if the restart policy decides."""
         self._has_stepped |= progress.num_steps > 0
-        if exit_code == EXIT_OK and progress.finished:
+        failure = failure_in(self.attempt.output(), has_remote_ranks=False)
+        verdict = judge(exit_code, failure, progress, is_stopped=self._stop_requested)
+        if verdict.error is not None:
+            self.error = verdict.error
+            return State.FAILED
+        if verdict.exit_code == EXIT_OK and progress.finished:
             return State.DONE
+        if verdict.exit_code == EXIT_TOLD_TO_LEAVE:
+            return State.DRAINED
         if self._stop_requested:
             return State.STOPPED
-        if exit_code == EXIT_TOLD_TO_LEAVE or (progress.drained and not progress.finished):
-            return State.DRAINED
         if exit_code == EXIT_OK and progress.joined:
             return None if self._policy.restart_left else State.LEFT
         self.failure = self._why_hopeless(exit_code, progress)

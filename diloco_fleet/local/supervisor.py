@@ -28,7 +28,7 @@ from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
 from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_kill
 from diloco_fleet.run_files import FleetFile, RunFiles
-from learner_client.monitoring.attempt import library_error_in
+from learner_client.launcher.output import library_error_in
 
 _CLEAN_STOP_CODES: Final = (EXIT_OK, EXIT_TOLD_TO_LEAVE, EXIT_TERMINATED, -signal.SIGTERM)
 """Exit codes of a process that stopped cleanly on SIGTERM."""
@@ -230,7 +230,7 @@ class Supervisor:
         how = describe_exit(process.exit_code)
         raised = process.spec.journal is not None and process.exit_code > 0
         detail = process.attempt.last_error() if raised or process.state is State.FAILED else ""
-        detail = f": {detail}" if detail else ""
+        detail = f": {process.error or detail}" if process.error or detail else ""
         message = {
             State.DONE: f"{process.name} has finished",
             State.DRAINED: f"{process.name} is drained: it has left and is not started again",
@@ -293,6 +293,9 @@ class Supervisor:
         ]
         if all(ended):
             self._fail(ended[0][0])
+        elif culprit := next((x for x in self._learners if x.error is not None), None):
+            self._culprit = culprit
+            self._drain(f"{culprit.name} has met an error that no restart can mend: draining")
         elif any(learner.state is State.DONE for learner in self._learners):
             self._finish()
         elif all(learner.ended for learner in self._learners):
@@ -407,7 +410,11 @@ class Supervisor:
         else:
             is_complete = self._completed or self._reached_end()
             # A script that fails after the last step has probably not saved its results.
-            failed = [x for x in self._learners if x.failure and x.attempt.progress().finished]
+            failed = [
+                x
+                for x in self._learners
+                if x.error or (x.failure and x.attempt.progress().finished)
+            ]
             culprit = culprit or next(iter(failed), None)
         if culprit is not None:
             error = error_of(culprit)
@@ -446,9 +453,9 @@ def describe_log_tail(outcome: RunOutcome) -> list[str]:
 
 
 def error_of(process: Process) -> DilocoError:
-    """Returns why a process failed, using its own error message if it printed one."""
+    """Returns why a process failed, using its own error if it recorded or printed one."""
     last_error = process.attempt.last_error()
-    if (ours := library_error_in(last_error)) is not None:
+    if (ours := process.error or library_error_in(last_error)) is not None:
         return DilocoError(ours.reason, f"{process.name}: {ours.message}")
     end = f"{process.name} {process.describe_end()}"
     if process.spec.journal is None:

@@ -11,8 +11,8 @@ import pytest
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import INTEGRATIONS, LearnerSettings
 from learner_client.integrations.attaching import own_folder, splits_data
-from learner_client.integrations.launching import integration_variables
-from learner_client.integrations.startup import sitecustomize
+from learner_client.launcher.environment import command_variables
+from learner_client.launcher.startup import sitecustomize
 
 ARGUMENTS = """
 class TrainingArguments:
@@ -41,7 +41,9 @@ def test_only_the_named_library_is_changed_and_the_users_startup_file_runs(
     (tmp_path / "transformers/training_args.py").write_text(ARGUMENTS)
     (tmp_path / "sitecustomize.py").write_text("OWNER = 'user'")
     environ = os.environ | {"PYTHONPATH": str(tmp_path), "DILOCO_LEARNER_ID": "a"}
-    environ |= integration_variables(integration, environ)
+    environ |= command_variables(
+        environ, journal=tmp_path / "journal", integration=integration, stop_timeout_s=1
+    )
     output = subprocess.check_output([sys.executable, "-c", SCRIPT], env=environ, text=True)
     assert output.splitlines() == ["user False", expected]
 

@@ -19,7 +19,7 @@ from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
-from learner_client.monitoring.attempt import Attempt, AttemptProgress
+from learner_client.launcher.attempt import Attempt, AttemptProgress
 from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once, wait_until
 
 
@@ -30,6 +30,7 @@ def record(kind, **values):
 TRAINS = record("joined") + record("step", local_step=7) + record("step", local_step=8)
 FINISHES = TRAINS + record("stop", finished=True, draining=False)
 LEAVES = TRAINS + record("stop", finished=False, draining=False)
+REFUSED = record("error", reason="CONFIG_CONFLICT", message="updates are undone")
 FOREVER = "while :; do sleep 0.02; done"
 STARTS_WORKER = "setsid sh -c 'echo $$ > new; mv new worker; exec sleep 300' & "
 
@@ -138,6 +139,48 @@ def test_an_error_of_the_library_keeps_its_reason(fleet):
     line = "[rank0]: decoupled_diloco.errors.UsageError: LAYOUT_IMPOSSIBLE: no parameters"
     outcome = supervise(fleet, f"echo '{line}'; exit 1")
     assert outcome.error.reason is Reason.LAYOUT_IMPOSSIBLE
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        REFUSED + "exit 1",
+        REFUSED + record("stop") + "echo 'OSError: while cleaning up'; exit 3",
+        REFUSED + "kill -ABRT $$",
+        "echo 'decoupled_diloco.errors.UsageError: CONFIG_CONFLICT: updates are undone'; exit 1",
+    ],
+)
+def test_a_permanent_error_of_one_learner_fails_the_run(fleet, ending):
+    outcome = supervise(fleet, TRAINS + FOREVER, "ulimit -c 0; " + TRAINS + ending)
+    assert (outcome.name, outcome.exit_code) == ("failed", 64)
+    assert str(outcome.error) == "CONFIG_CONFLICT: learner-1: updates are undone"
+    assert (states(fleet), fleet.restarts()) == (["stopped", "failed"], {})
+
+
+def test_a_permanent_error_fails_a_run_that_another_learner_has_finished(fleet):
+    waits = "until grep -q -w done metrics/fleet.jsonl; do sleep 0.02; done; "
+    outcome = supervise(fleet, FINISHES, TRAINS + waits + REFUSED + "exit 1")
+    assert (outcome.name, outcome.error.reason) == ("failed", Reason.CONFIG_CONFLICT)
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        REFUSED + record("step", local_step=9) + "exit 1",
+        REFUSED + record("start") + "exit 1",
+        REFUSED + "exit 75",
+        record("error", reason="UNAVAILABLE", message="a rank died") + "exit 1",
+    ],
+    ids=["it trained on", "it entered another learner", "it asks for a restart", "temporary"],
+)
+def test_a_command_is_restarted_unless_a_permanent_error_ended_it(fleet, ending):
+    script = "[ -e tried ] || { touch tried; " + TRAINS + ending + "; }; " + FINISHES
+    assert supervise(fleet, script).name == "complete"
+    assert fleet.restarts() == {"learner-0": 1}
+
+
+def test_a_command_that_handles_an_error_and_exits_with_0_has_not_failed(fleet):
+    assert supervise(fleet, TRAINS + REFUSED + "exit 0").name == "ended early"
 
 
 def test_kills_and_failures_at_different_steps_are_restarted(fleet):

@@ -1,4 +1,4 @@
-"""Finds out from torchrun's output whether its ranks failed by their own fault.
+"""Finds the cause of a failure in a process's output, for all that no journal records.
 
 When one rank fails, all others fail with it, and torchrun exits with 1 whatever happened. Only the
 machine on which the failure began should count it.
@@ -13,9 +13,16 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED
-from learner_client.monitoring.attempt import last_error_in, library_error_in
+from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED, DilocoError, Reason
 
+_TAIL_LINES: Final = 25
+_TORCHRUN_SUMMARY: Final = re.compile(
+    r"distributed/elastic/.*(Sending process \d+ closing signal|failed \(exitcode: [1-9])"
+)
+_RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
+_EXCEPTION: Final = re.compile(r"[\w.]+(Error|Exception)\b(:|$)")
+_REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
+"""Matches a ``DilocoError`` as our commands print it, or at the end of a traceback."""
 _RANK_ERROR: Final = re.compile(
     r"\[rank(\d+)\]: ?([\w.]+(?:Error|Exception)\b(?::.*)?|.*terminated with exception: .*)$",
     re.MULTILINE,
@@ -60,8 +67,10 @@ def failure_in(output: str, *, has_remote_ranks: bool) -> Failure:
     """Returns the first cause of a command's failure, given the end of its standard error."""
     errors = [(rank, line.strip()) for rank, line in _RANK_ERROR.findall(output)]
     last = last_error_in(output)
-    if own := [line for _, line in errors if not _is_consequence(line)]:
-        return Failure(Cause.OWN, own[-1])
+    if own := list({rank: line for rank, line in errors if not _is_consequence(line)}.values()):
+        # A rank that closes the island after its crash makes the library raise on the others.
+        crashes = [line for line in own if library_error_in(line) is None]
+        return Failure(Cause.OWN, (crashes or own)[-1])
     closed = _ENDED_BY_TORCHRUN.findall(output)
     exits = {rank: int(code) for rank, code, pid in _RANK_EXIT.findall(output) if pid not in closed}
     # Errors have a rank only once the process group exists.
@@ -76,6 +85,29 @@ def failure_in(output: str, *, has_remote_ranks: bool) -> Failure:
         return Failure(Cause.INTERRUPTED if EXIT_RETRY in unexplained else Cause.TERMINATED, last)
     is_remote = has_remote_ranks and (bool(errors) or _is_consequence(last))
     return Failure(Cause.INTERRUPTED if is_remote else Cause.OWN, last)
+
+
+def last_error_in(output: str) -> str:
+    """Returns the last error line of a process's output, else its last line; empty without any."""
+    lines = [_RANK_PREFIX.sub("", line) for line in tail_of(output)]
+    ours = [line for line in lines if line.startswith("error: ")]
+    raised = [line for line in lines if _EXCEPTION.match(line)]
+    return (ours or raised or lines or [""])[-1].strip()
+
+
+def library_error_in(line: str) -> DilocoError | None:
+    """Returns the error that one of our commands or a traceback printed as this line, if any."""
+    found = _REASON.fullmatch(line)
+    if found is None or found[1] not in Reason.__members__:
+        return None
+    return DilocoError(Reason[found[1]], found[2])
+
+
+def tail_of(output: str) -> list[str]:
+    """Returns the last lines of output before torchrun's failure summary."""
+    lines = output.strip().splitlines()
+    end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
+    return (lines[:end] or lines)[-_TAIL_LINES:]
 
 
 def _is_consequence(error: str) -> bool:

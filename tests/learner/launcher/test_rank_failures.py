@@ -11,12 +11,13 @@ import sys
 import pytest
 
 from diloco_fleet.local.plan import free_ports
-from learner_client.monitoring.attempt import AttemptProgress
-from learner_client.train.own_command import exit_code_for
-from learner_client.train.rank_failures import failure_in, spans_machines
+from learner_client.launcher.attempt import AttemptProgress
+from learner_client.launcher.output import failure_in, spans_machines
+from learner_client.launcher.verdict import judge
 
 GLOO = "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [10.0.0.2]:4711"
 ISLAND = "decoupled_diloco.errors.DilocoError: UNAVAILABLE: a rank of this island died"
+CONFLICT = "decoupled_diloco.errors.UsageError: CONFIG_CONFLICT: in different calls"
 NCCL = (
     "[E429 13:55:49 ProcessGroupNCCL.cpp:1896] [PG ID 0 Rank 0] Process group watchdog thread "
     "terminated with exception: "
@@ -60,6 +61,8 @@ def torchrun(lines, exits, closed=()):
         (torchrun([], [-11, -15], closed=[1]), 1, 1),
         (torchrun(["ConnectionResetError: [Errno 104] Connection reset by peer"], [1]), 1, 1),
         (torchrun(["[rank0]: NameError: x", f"[rank1]: {GLOO}"], [1, 1]), 64, 64),
+        (torchrun(["[rank1]: KeyError: 'x'", f"[rank0]: {CONFLICT}"], [1, 1]), 1, 1),
+        (torchrun(["[rank0]: KeyError: 'x'", f"[rank0]: {CONFLICT}"], [1]), 64, 64),
     ],
     ids=[
         "gloo loses a peer",
@@ -77,11 +80,13 @@ def torchrun(lines, exits, closed=()):
         "a segmentation fault",
         "the script's own connection",
         "a permanent error",
+        "a bug in a rank that then closes the island",
+        "an error of the library with its cause",
     ],
 )
 def test_exit_code_follows_the_first_cause(output, with_other_pods, alone):
     failures = (failure_in(output, has_remote_ranks=x) for x in (True, False))
-    codes = [exit_code_for(1, x, AttemptProgress(), is_stopped=False) for x in failures]
+    codes = [judge(1, x, AttemptProgress(), is_stopped=False).exit_code for x in failures]
     assert codes == [with_other_pods, alone]
 
 

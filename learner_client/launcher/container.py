@@ -7,9 +7,7 @@ outcome becomes one of our exit codes, by which an orchestrator decides whether 
 from __future__ import annotations
 
 import logging
-import math
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -24,8 +22,6 @@ from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import (
     EXIT_OK,
-    EXIT_RETRY,
-    EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     Reason,
@@ -34,24 +30,18 @@ from decoupled_diloco.errors import (
 from decoupled_diloco.processes import adopt_orphans, end_descendants
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import LearnerSettings
-from learner_client.integrations.launching import integration_variables
-from learner_client.monitoring.attempt import Attempt, AttemptProgress, library_error_in
-from learner_client.train.rank_failures import Cause, Failure, failure_in, spans_machines
+from learner_client.launcher.attempt import Attempt
+from learner_client.launcher.environment import EXIT_S, command_variables, setting_variables
+from learner_client.launcher.output import failure_in, spans_machines
+from learner_client.launcher.verdict import judge
 
 logger = logging.getLogger(__name__)
 
 _CONSUMED: Final = ("command", "learner_id_file", "tls_pool")
 """Settings that this process has acted on, and that the command must not act on again."""
-_PERMANENT_ERROR: Final = re.compile(
-    r"(ModuleNotFound|Import|Syntax|Indentation|Tab|Name)Error\b|.*: can't open file '"
-)
-_PERMANENT_CODES: Final = frozenset({2, 126, 127})
-"""Exit codes for wrong arguments, and a shell's codes for a program that it cannot start."""
 _KEPT_LINES: Final = 4000
 _MAX_LINE_BYTES: Final = 4096
 _FLUSH_S: Final = 2.0
-_EXIT_S: Final = 2
-"""Time for a script to exit once its stop timeout is over."""
 
 
 def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
@@ -64,11 +54,17 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     Raises:
         UsageError: CONFIG_INVALID if the command cannot be started, CONFIG_CONFLICT if it ends
             without using the library that ``settings.integration`` names.
-        DilocoError: ENDED_EARLY with ``fail_if_ended_early``.
+        DilocoError: a permanent error that ended the command, or ENDED_EARLY with
+            ``fail_if_ended_early``.
     """
     journal = settings.journal or settings.run_dir / "metrics" / f"{settings.learner_id}.jsonl"
     attempt = Attempt(None, journal)
-    variables = _variables(settings, given) | {f"{ENV_PREFIX}JOURNAL": str(journal.absolute())}
+    variables = _variables(settings, given) | command_variables(
+        os.environ,
+        journal=journal,
+        integration=settings.integration,
+        stop_timeout_s=settings.stop_timeout_s,
+    )
     command = split_command(settings.command)
     process = _start(command, variables)
     stopped = threading.Event()
@@ -87,12 +83,15 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
     code = process.wait()
     if stopped.is_set() and sys.platform == "linux":
         # A shell ends at once, and our exit would end the container before the script has saved.
-        end_descendants(settings.stop_timeout_s + _EXIT_S)
+        end_descendants(settings.stop_timeout_s + EXIT_S)
     copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
     output = b"".join(lines.copy()).decode(errors="replace")
     has_remote_ranks, progress = spans_machines(command, variables), attempt.progress()
     failure = failure_in(output, has_remote_ranks=has_remote_ranks)
-    result = exit_code_for(code, failure, progress, is_stopped=stopped.is_set())
+    verdict = judge(code, failure, progress, is_stopped=stopped.is_set())
+    if verdict.error is not None:
+        raise verdict.error
+    result = verdict.exit_code
     # Only the machine of rank 0 has a journal.
     if result == EXIT_OK and settings.integration and not (progress.joined or has_remote_ranks):
         raise UsageError(
@@ -101,60 +100,27 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
             "the run; name the library that it uses, and let it keep the inherited PYTHONPATH",
         )
     if result == EXIT_OK and settings.fail_if_ended_early:
-        attempt.progress().check_not_early()
+        progress.check_not_early()
     if result == EXIT_USAGE:
         why = failure.error or f"code {code}"
         logger.error("the command failed, and a restart cannot help: %s", why)
     return settings.drained_exit_code if result == EXIT_TOLD_TO_LEAVE else result
 
 
-def exit_code_for(
-    code: int, failure: Failure, progress: AttemptProgress, *, is_stopped: bool
-) -> int:
-    """Translates the end of a command into one of our exit codes.
-
-    Args:
-        code: the command's exit code; negative for a signal.
-        failure: according to its output.
-        progress: according to its journal.
-        is_stopped: whether it was asked to stop. It is then not done, even if it exits with 0.
-    """
-    if code == EXIT_OK and (progress.finished or progress.drained):
-        return EXIT_TOLD_TO_LEAVE if not progress.finished else EXIT_OK
-    if is_stopped:
-        return EXIT_TERMINATED
-    if code != EXIT_OK and failure.cause is not Cause.OWN:
-        return EXIT_TERMINATED if failure.cause is Cause.TERMINATED else EXIT_RETRY
-    if code < 0:
-        return 128 - code
-    error = failure.error
-    # Python and torchrun exit with 1 after any exception.
-    if code == 1 and (ours := library_error_in(error)) is not None:
-        return ours.exit_code
-    is_permanent = code in _PERMANENT_CODES or (code == 1 and _PERMANENT_ERROR.match(error))
-    return EXIT_USAGE if is_permanent and not progress.num_steps else code
-
-
-def torchrun_stop_variable(stop_timeout_s: float, environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the variable that keeps torchrun from killing its ranks while they still save."""
-    name = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-    return {name: environ.get(name) or str(math.ceil(stop_timeout_s) + _EXIT_S)}
-
-
 def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, str]:
-    variables = {**os.environ, **torchrun_stop_variable(settings.stop_timeout_s, os.environ)}
-    variables |= integration_variables(settings.integration, os.environ)
+    # A script has no default address, and another default for `recover`.
+    passed = {
+        x.name: getattr(settings, x.name)
+        for x in settings_of(LearnerSettings)
+        if x.name in {*given, "address", "recover"} or getattr(settings, x.name) != x.default
+    }
+    variables = {**os.environ, **setting_variables(passed)}
     if settings.recover != "params":
         # An empty variable turns checkpoints off, as in a pod whose run directory is temporary.
         folder = settings.run_dir.absolute() / "checkpoints"
         variables.setdefault(f"{ENV_PREFIX}CHECKPOINTS", str(folder))
-    for setting in settings_of(LearnerSettings):
-        name, value = ENV_PREFIX + setting.name.upper(), getattr(settings, setting.name)
-        if setting.name in _CONSUMED:
-            variables.pop(name, None)
-        # A script has no default address, and another default for `recover`.
-        elif setting.name in {*given, "address", "recover"} or value != setting.default:
-            variables[name] = ",".join(value) if isinstance(value, tuple) else str(value)
+    for name in _CONSUMED:
+        variables.pop(ENV_PREFIX + name.upper(), None)
     return variables
 
 

@@ -15,15 +15,17 @@ from pathlib import Path
 import pytest
 from safetensors import safe_open
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.health import cli as health
 from diloco_fleet.local.plan import free_ports
-from learner_client.monitoring.attempt import AttemptProgress
-from learner_client.train.own_command import exit_code_for
-from learner_client.train.rank_failures import failure_in
+from learner_client.launcher.attempt import AttemptProgress
+from learner_client.launcher.output import failure_in
+from learner_client.launcher.verdict import judge
 from tests.support.chaos.bench import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
 TRAINED = AttemptProgress(joined=True, num_steps=9)
+REFUSED = AttemptProgress(joined=True, num_steps=9, error=DilocoError(Reason.FENCED, "x"))
 OURS = "decoupled_diloco.errors."
 
 
@@ -33,6 +35,12 @@ OURS = "decoupled_diloco.errors."
         (0, "", AttemptProgress(finished=True), False, 0),
         (0, "", AttemptProgress(finished=True), True, 0),
         (0, "", AttemptProgress(drained=True), False, 80),
+        (1, "", AttemptProgress(drained=True), False, 80),
+        (1, "", REFUSED, False, 65),
+        (3, "OSError: while cleaning up", REFUSED, False, 65),
+        (0, "", REFUSED, False, 0),
+        (75, "", REFUSED, False, 75),
+        (1, "", REFUSED, True, 143),
         (0, "", TRAINED, True, 143),
         (1, "SignalException: got signal: 15", TRAINED, True, 143),
         (-9, "", TRAINED, False, 137),
@@ -48,7 +56,7 @@ OURS = "decoupled_diloco.errors."
 )
 def test_only_failures_that_would_repeat_are_permanent(code, error, progress, is_stopped, expected):
     failure = failure_in(error, has_remote_ranks=False)
-    assert exit_code_for(code, failure, progress, is_stopped=is_stopped) == expected
+    assert judge(code, failure, progress, is_stopped=is_stopped).exit_code == expected
 
 
 @pytest.fixture
@@ -192,3 +200,12 @@ def test_an_early_end_is_a_failure_on_request(start, capfd, tmp_path, is_failure
     )
     assert process.wait(60) == code
     assert ("ENDED_EARLY" in capfd.readouterr().err) == is_failure
+
+
+@pytest.mark.integration
+def test_a_recorded_error_ends_the_container_although_nothing_was_printed(start, capfd):
+    error = '{"kind": "error", "reason": "FENCED", "message": "replaced"}'
+    command = shlex.join(["sh", "-c", f"echo '{error}' >> $DILOCO_JOURNAL; exit 1"])
+    learner = start("learner_client", "train", command=command, learner_id="a", journal="a.jsonl")
+    assert learner.wait(60) == 65
+    assert "error: FENCED: replaced" in capfd.readouterr().err

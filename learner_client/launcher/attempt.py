@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import json
-import re
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.telemetry.segments import end_of, read_range
 from decoupled_diloco.values.endings import describe_early_end, is_early
+from learner_client.launcher.output import last_error_in, tail_of
 
 _READ_BYTES: Final = 65536
-_TAIL_LINES: Final = 25
 _POSITIONS: Final = ("joined", "step", "stop")
-_TORCHRUN_SUMMARY: Final = re.compile(
-    r"distributed/elastic/.*(Sending process \d+ closing signal|failed \(exitcode: [1-9])"
-)
-_RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?")
-_EXCEPTION: Final = re.compile(r"[\w.]+(Error|Exception)\b(:|$)")
-_REASON: Final = re.compile(r"(?:error|[\w.]+Error): ([A-Z_]+): (.*)")
-"""Matches a ``DilocoError`` as our commands print it, or at the end of a traceback."""
+_ERROR_OR_LATER_WORK: Final = ("error", "start", "joined", "step")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +30,7 @@ class AttemptProgress:
         has_left: it left the fleet for any reason.
         global_step: that of its last inner step or join.
         total_global_steps: the length of the run; 0 if it has no end or is unknown.
+        error: the last error that the library raised, unless the script trained on after it.
     """
 
     joined: bool = False
@@ -46,6 +40,7 @@ class AttemptProgress:
     has_left: bool = False
     global_step: int = 0
     total_global_steps: int = 0
+    error: DilocoError | None = None
 
     def check_not_early(self) -> None:
         """Raises ``ENDED_EARLY`` if the learner stopped long before the run's last global step."""
@@ -89,40 +84,27 @@ class Attempt:
             has_left=last.get("kind") == "stop",
             global_step=run.get("global_step", 0),
             total_global_steps=run.get("total_global_steps", 0),
+            error=_error_in(tail),
         )
 
     def log_tail(self) -> list[str]:
         """Returns the last lines of output before torchrun's failure summary."""
-        return _tail_of(self._output())
+        return tail_of(self.output())
 
     def last_error(self) -> str:
         """Returns the last error line of the output; see `last_error_in`."""
-        return last_error_in(self._output())
+        return last_error_in(self.output())
 
-    def _output(self) -> str:
+    def output(self) -> str:
+        """Returns the end of the output."""
         return "" if self._log is None else _read(self._log, self._log_start, from_end=True)
 
 
-def last_error_in(output: str) -> str:
-    """Returns the last error line of a process's output, else its last line; empty without any."""
-    lines = [_RANK_PREFIX.sub("", line) for line in _tail_of(output)]
-    ours = [line for line in lines if line.startswith("error: ")]
-    raised = [line for line in lines if _EXCEPTION.match(line)]
-    return (ours or raised or lines or [""])[-1].strip()
-
-
-def library_error_in(line: str) -> DilocoError | None:
-    """Returns the error that one of our commands or a traceback printed as this line, if any."""
-    found = _REASON.fullmatch(line)
-    if found is None or found[1] not in Reason.__members__:
+def _error_in(records: list[dict[str, Any]]) -> DilocoError | None:
+    last = next((x for x in reversed(records) if x.get("kind") in _ERROR_OR_LATER_WORK), {})
+    if last.get("kind") != "error":
         return None
-    return DilocoError(Reason[found[1]], found[2])
-
-
-def _tail_of(output: str) -> list[str]:
-    lines = output.strip().splitlines()
-    end = next((n for n, line in enumerate(lines) if _TORCHRUN_SUMMARY.search(line)), None)
-    return (lines[:end] or lines)[-_TAIL_LINES:]
+    return DilocoError(reason_of(last.get("reason", "")), last.get("message", ""))
 
 
 def _read(path: Path, start: int, *, from_end: bool) -> str:

@@ -1,0 +1,1 @@
+"""Builds the environment of a learner and judges its end, for ``diloco run`` and for containers."""

@@ -1,0 +1,45 @@
+"""The variables with which a launcher passes its settings to a learner."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.config.loading import ENV_PREFIX
+
+EXIT_S: Final = 2
+"""Time for a script to exit once its stop timeout is over."""
+
+_TORCHRUN_TIMEOUT: Final = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+
+
+def setting_variables(values: Mapping[str, object]) -> dict[str, str]:
+    """Returns the ``DILOCO_*`` variables of settings, which are given by name."""
+    return {
+        ENV_PREFIX + name.upper(): ",".join(value) if isinstance(value, tuple) else str(value)
+        for name, value in values.items()
+    }
+
+
+def command_variables(
+    environ: Mapping[str, str], *, journal: Path, integration: str, stop_timeout_s: float
+) -> dict[str, str]:
+    """Returns the variables that a user's command needs besides those of any learner.
+
+    Args:
+        environ: the launcher's own environment.
+        journal: the file in which the library records its progress and errors for the launcher.
+        integration: the library whose trainer joins without a change to the script; empty for none.
+        stop_timeout_s: time that the ranks get to save, during which torchrun must not kill them.
+    """
+    variables = setting_variables({"journal": journal.absolute()})
+    kill_after_s = math.ceil(stop_timeout_s) + EXIT_S
+    variables[_TORCHRUN_TIMEOUT] = environ.get(_TORCHRUN_TIMEOUT) or str(kill_after_s)
+    if integration:
+        folders = (str(Path(__file__).with_name("startup")), environ.get("PYTHONPATH"))
+        variables |= setting_variables({"integration": integration})
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+    return variables
