@@ -101,7 +101,8 @@ class Attempt:
 
 
 def _error_in(records: list[dict[str, Any]]) -> DilocoError | None:
-    last = next((x for x in reversed(records) if x.get("kind") in _ERROR_OR_LATER_WORK), {})
+    marks = [x for x in records if x.get("kind") in _ERROR_OR_LATER_WORK]
+    last = marks[-1] if marks else {}
     if last.get("kind") != "error":
         return None
     return DilocoError(reason_of(last.get("reason", "")), last.get("message", ""))
