@@ -50,14 +50,12 @@ from tests.support.deploy.manifests import (
     jobs_of,
     of_kind,
     pods,
-    require_builder,
     walk,
 )
 from tests.support.messages import mentions
 
 pytestmark = pytest.mark.integration
 
-require_builder()
 
 PROGRAMS: dict[str, Any] = {
     "diloco": diloco,
