@@ -226,6 +226,7 @@ class _Stage:
             chosen=merge.round.codec,
             compress=False,
             gradient=gradient,
+            frozen=merge.round.frozen_pieces,
         )
         return _Kept(merged.state, merged.update)
 

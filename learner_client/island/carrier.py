@@ -189,17 +189,18 @@ class IslandCarrier(Carrier):
         payloads = self._held.new_token() if self._is_direct(parts, wanted.max_parts) else None
         use = self._held.numbers(**tokens, payloads=payloads)
         replies = self._calls.run("encode", fragment.index, asdict(wanted), use)
-        described = [iter(x.value) for x in replies]
+        described = [iter(x.value[0]) for x in replies]
+        frozen = sorted(set.intersection(*(set(x.value[1]) for x in replies)))
         encodings = [_encoding(wanted.codec, x, *next(described[x.rank])) for x in parts]
         if payloads is None:
-            return _join(fragment, wanted, parts, encodings, replies)
+            return _join(fragment, wanted, parts, encodings, replies)._replace(frozen=frozen)
         by_shard = itertools.groupby(zip(parts, encodings, strict=True), lambda x: x[0].span.shard)
         ranges = [combined([x for _, x in each], has_parts=True) for _, each in by_shard]
         upload = partial(self._upload, wanted.shards, parts, encodings, payloads)
         if not wanted.shards:
-            return Encoded(ranges[0], Parts((), ranges[0].payload_bytes, upload))
+            return Encoded(ranges[0], Parts((), ranges[0].payload_bytes, upload), frozen=frozen)
         whole = combined(ranges)
-        return Encoded(whole, Parts(ranges, whole.payload_bytes, upload))
+        return Encoded(whole, Parts(ranges, whole.payload_bytes, upload), frozen=frozen)
 
     async def _upload(  # noqa: PLR0917 - bound by position
         self,

@@ -43,13 +43,18 @@ class FragmentExchange:
         calls: the island's background channel.
         own: this rank's parameters.
         model: says which rank holds what.
+
+    Attributes:
+        named: this rank's parameters by name.
+        pieces: the pieces of each fragment that the job ``plan`` has described.
     """
 
     def __init__(self, calls: Calls, own: ModuleParameters, model: WholeModel) -> None:
         self._calls, self._own, self._model = calls, own, model
-        self._rank, self._shares = calls.rank, calls.held.shares
+        self._rank, self._shares, self.named = calls.rank, calls.held.shares, own.named
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
+        self.pieces: dict[int, Sequence[Piece]] = {}
         calls.jobs |= {"plan": self._plan, "spread": self.spread}
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
@@ -143,6 +148,7 @@ class FragmentExchange:
             Piece(tensor=tensor, dim=dim, start=start, stop=stop, shape=tuple(shape))
             for tensor, dim, start, stop, shape in rows
         ]
+        self.pieces[fragment] = pieces
         vector = Vector([Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces])
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
         self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))

@@ -62,18 +62,22 @@ class Shares:
         """Encodes ``base - copy``, or without a copy ``base``.
 
         The payloads stay here as the value ``payloads``. Without that, they are returned.
+        The reply has their sizes and digests, and the pieces that are frozen as far as this rank
+        can tell.
         """
         wanted, base = PushFormat(**options), self._shares[use["base"]]
         own = self._exchange.own_parts(fragment, len(wanted.shards))
         source: Values | OuterGradient = Values(base, wanted)
+        at, frozen = own[0].span.start if own else 0, []
         if "copy" in use:
             local = self._exchange.gather(call, fragment, use["copy"])
             rounded = self._exchange.rounded(call, fragment, base)
             owed = self._shares[use["owed"]] if "owed" in use else None
             source = gradient = OuterGradient(rounded, local, owed, wanted)
+            pieces = self._exchange.pieces[fragment]
+            frozen = gradient.frozen_pieces(pieces, self._exchange.named, at)
             if "residual" in use:
                 self._shares[use["residual"]] = gradient.residual
-        at = own[0].span.start if own else 0
         encoded: Encodings = []
         for part in own:
             # Rank 0 compresses what it has joined.
@@ -82,9 +86,9 @@ class Shares:
             encoded.append((part, *source.encode(within, compress=compress)))
         sizes = [(x.payload_bytes, x.digest.hex()) for _, x, _ in encoded]
         if "payloads" not in use:
-            return Message(sizes, [payload for _, _, payload in encoded])
+            return Message([sizes, frozen], [payload for _, _, payload in encoded])
         self._shares[use["payloads"]] = encoded
-        return Message(sizes)
+        return Message([sizes, frozen])
 
     def _payloads(self, _: Call, number: int) -> Message:
         encoded: Encodings = self._shares[number]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -12,7 +12,7 @@ import torch
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.kernels import Floats, Term
-from decoupled_diloco.layout import Fragment
+from decoupled_diloco.layout import Fragment, Piece
 from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -20,12 +20,15 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import PushWork
-from learner_client.model.parameters import Parameters
+from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.tensors import bytes_of, floats_of
 from learner_client.state.grants import Grant
 from learner_client.sync.push_messages import Body, encode, encode_for, outer_gradient, ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.updates import StagedUpdate, apply_ranges, apply_update
+
+_SAMPLE: Final = 64
+"""Elements that are compared first. They differ in nearly every piece that is trained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,11 +53,12 @@ class PushFormat:
 
 
 class Encoded(NamedTuple):
-    """A push that is ready to be sent, and with error feedback its residual."""
+    """A push that is ready to be sent, its residual with error feedback, and `frozen_pieces`."""
 
     encoding: types_pb2.Encoding
     body: Body
     residual: Floats | None = None
+    frozen: Sequence[int] = ()
 
 
 class Fetched(Protocol):
@@ -112,7 +116,11 @@ class Carrier:
         if work.capture.wait is not None:
             work.capture.wait()
         gradient = OuterGradient(base, work.capture.vector, owed, wanted)
-        return Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
+        encoded = Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
+        if not isinstance(self._parameters, ModuleParameters):
+            return encoded
+        frozen = gradient.frozen_pieces(fragment.pieces, self._parameters.named)
+        return encoded._replace(frozen=frozen)
 
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
@@ -174,6 +182,29 @@ class OuterGradient:
         vector = outer_gradient(self._base[part], self._local[part], own)
         residual = None if self.residual is None else self.residual[part]
         return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
+
+    def frozen_pieces(
+        self, pieces: Sequence[Piece], named: Mapping[str, torch.Tensor], start: int = 0
+    ) -> list[int]:
+        """Returns the indices of the pieces that require no gradient and still equal the base.
+
+        A script may change a frozen parameter itself, as with averaged weights.
+
+        Args:
+            pieces: all pieces of the fragment.
+            named: this process's parameters. Other pieces are judged by their values alone.
+            start: where the vectors begin, if they are only a range of the fragment.
+        """
+        frozen, end = [], -start
+        for index, piece in enumerate(pieces):
+            origin, end = end, end + piece.num_elements
+            if piece.tensor in named and named[piece.tensor].requires_grad:
+                continue
+            part = slice(max(origin, 0), max(end, 0))
+            base, local = floats_of(self._base)[part], floats_of(self._local)[part]
+            if np.array_equal(base[:_SAMPLE], local[:_SAMPLE]) and np.array_equal(base, local):
+                frozen.append(index)
+        return frozen
 
 
 class _FetchedRanges(NamedTuple):

@@ -180,7 +180,7 @@ class Pusher:
             shards=grant.shard_addresses,
             max_parts=grant.max_parts,
         )
-        encoding, payload, _ = await link.runtime.offload(
+        encoding, payload, *_ = await link.runtime.offload(
             lambda: link.carrier.encode_seed(layout.fragments[fragment], vector, wanted)
         )
         header = seed_header(
@@ -228,7 +228,7 @@ class Pusher:
         link, grant, stamp, pull = self._link, push.grant, work.answer.stamp, work.answer.pull
         owed = self._feedback.take(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
         try:
-            encoding, payload, lost = await link.runtime.offload(
+            encoding, payload, lost, frozen = await link.runtime.offload(
                 lambda: self._encode(work, grant, owed, shards)
             )
         finally:
@@ -241,6 +241,7 @@ class Pusher:
             clock=link.clock(),
         )
         header.has_feedback = owed is not None
+        header.frozen_pieces.extend(frozen)
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
             async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push):

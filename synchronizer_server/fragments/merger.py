@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -32,6 +32,11 @@ from synchronizer_server.merge.validate import check_norm
 
 logger = logging.getLogger(__name__)
 
+_DIVERGED: Final = (
+    "round %d changes nothing: the outer step would publish NaN or infinity; the run has diverged: "
+    "lower the outer learning rate and resume from the last good round"
+)
+
 
 class Staged(NamedTuple):
     """A validated outer gradient.
@@ -52,7 +57,9 @@ class Merged:
     Attributes:
         state: the fragment's new state.
         update: the update for watchers.
-        entry: the step from the previous state; None for a rollback.
+        entry: the step from the previous state; None for a rollback, and for the round that stops a
+            frozen piece. The state is then stored and sent whole. Later steps leave the piece as it
+            is by themselves, so every release can replay them.
         is_skipped: whether the step was skipped, because it would have produced NaN or infinity.
     """
 
@@ -73,6 +80,14 @@ def log_codec(codec_up: str) -> Codec:
 def difference(published: Floats, older: Floats) -> Floats:
     """Returns the shift for `Merger.add` from two published copies, fp32 [n]."""
     return Sum(published, Term(older, -1.0)).dense()
+
+
+def _cleared(gradient: Floats | Sum, spans: list[slice]) -> Floats:
+    """Zeroes frozen pieces, in which error feedback and rebasing may have left values."""
+    cleared = gradient.dense() if isinstance(gradient, Sum) else gradient.copy()
+    for span in spans:
+        cleared[span] = 0
+    return cleared
 
 
 class Merger:
@@ -218,6 +233,7 @@ class Merger:
         chosen: str = "",
         compress: bool = True,
         gradient: Floats | Sum | None = None,
+        frozen: Collection[int] = (),
         on_gradient: Callable[[LogEntry], None] = lambda _: None,
     ) -> Merged:
         """Rounds the merged gradient to its log format, and takes the outer step from those bytes.
@@ -230,6 +246,7 @@ class Merger:
             chosen: the codec of the update if the setting is ``auto``.
             compress: see `Codec.pack`.
             gradient: the merged outer gradient; by default `take_sum`. IsoLoCo flattens it first.
+            frozen: indices of the pieces that keep their values, and lose momentum and residual.
             on_gradient: receives the log entry before the step, without the digest of its result.
         """
         logged = log_codec(self._settings.codec_up)
@@ -237,6 +254,8 @@ class Merger:
         gradient = self.take_sum(global_step) if gradient is None else gradient
         if self._settings.outer_optimizer == "isoloco":
             gradient = self._tiling(fragment).flattened(gradient)
+        if spans := self._spans(fragment, frozen):
+            gradient = _cleared(gradient, spans)
         step = OuterStep(
             gradient=logged.encode(gradient),
             gradient_codec=logged,
@@ -244,16 +263,14 @@ class Merger:
             update_codec=down,
             adam=self._take_adam(global_step),
         )
-        checksum = checksum_of([step.gradient])
         unknown = Version(self._term, global_step, bytes(DIGEST_BYTES))
-        on_gradient(LogEntry(base=base, result=unknown, step=step, checksum=checksum))
+        checksum = checksum_of([step.gradient])
+        on_gradient(entry := LogEntry(base=base, result=unknown, step=step, checksum=checksum))
         after, change, is_taken = step.apply(state)
         if not is_taken:
-            logger.error(
-                "round %d changes nothing: the outer step would publish NaN or infinity; the run "
-                "has diverged: lower the outer learning rate and resume from the last good round",
-                global_step,
-            )
+            logger.error(_DIVERGED, global_step)
+        elif (stopped := after.stopped(state, spans)) is not after:
+            return self._whole(global_step, fragment, stopped)
         result, size = Version(self._term, global_step, after.digest()), len(after.published)
         update = Update(
             fragment=fragment,
@@ -264,14 +281,25 @@ class Merger:
             payload=down.pack(change, size, compress=compress),
         )
         update.digest()  # computed here, off the event loop
-        entry = LogEntry(base=base, result=result, step=step, checksum=checksum)
+        entry = replace(entry, result=result)
         return Merged(state=after, update=update, entry=entry, is_skipped=not is_taken)
 
     def roll_back(self, global_step: int, fragment: int, copy: Floats) -> Merged:
         """Computes a rollback to ``copy``, fp32 [n], with zero residual and momentum."""
-        state = FragmentState.seeded(copy)
+        return self._whole(global_step, fragment, FragmentState.seeded(copy))
+
+    def _whole(self, global_step: int, fragment: int, state: FragmentState) -> Merged:
         version = Version(self._term, global_step, state.digest())
-        return Merged(state=state, update=Update.full(fragment, version, copy))
+        return Merged(state=state, update=Update.full(fragment, version, state.published))
+
+    def _spans(self, fragment: int, indices: Collection[int]) -> list[slice]:
+        """Returns where some pieces of a fragment lie in its vectors."""
+        if not indices:
+            return []
+        start, stop = self._bounds(fragment)
+        sizes = (piece.num_elements for piece in self._layout.fragments[fragment].pieces)
+        ends = (np.cumsum([0, *sizes]).clip(start, stop) - start).tolist()
+        return [slice(*ends[i : i + 2]) for i in indices if i + 1 < len(ends)]
 
     def _merging(self, fragment: int) -> tuple[Units, MergeMethod]:
         is_embedding = self._layout.fragments[fragment].role is Role.EMBEDDING

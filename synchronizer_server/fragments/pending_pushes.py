@@ -24,6 +24,7 @@ class PendingPush:
         encoding: the encoding that its header announces.
         stager: the received bytes in wire format; None until the core admits the push.
         vector: the validated payload; None until it is complete.
+        frozen: indices of the pieces that its header states to be frozen.
         room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
         num_holders: the processes over which its bytes are spread.
@@ -35,6 +36,7 @@ class PendingPush:
     encoding: types_pb2.Encoding
     stager: Stager | None = None
     vector: Staged | None = None
+    frozen: frozenset[int] = frozenset()
     room: asyncio.Future[None] | None = None
     streams: int = 0
     num_holders: int = 1

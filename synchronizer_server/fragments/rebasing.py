@@ -18,8 +18,7 @@ logger = logging.getLogger(__name__)
 def update_from(updates: UpdateHistory, fragment: int, base: Version) -> Update | None:
     """Returns the newest update of a fragment if it builds on ``base``, an older version."""
     newest = updates.newest_update(fragment)
-    assert newest is not None, "the fragment has an older version"
-    return newest if newest.base is not None and newest.base.digest == base.digest else None
+    return newest if newest and newest.base and newest.base.digest == base.digest else None
 
 
 def shift_to(

@@ -412,6 +412,7 @@ class Engine:
         key = effect.key
         transfer = self.pending_pushes.drop(key)
         assert transfer is not None, "only staged pushes are accepted"
+        self.rounds.frozen.on_accepted(key, transfer.frozen)
         base, age = None, 0
         if effect.rebase:
             header = self.core.state.round(key.global_step)

@@ -50,6 +50,10 @@ class Fragments(Protocol):
         """Whether `merge` applies its ``damping``."""
 
     @property
+    def can_freeze(self) -> bool:
+        """Whether `merge` leaves its ``frozen`` pieces as they are."""
+
+    @property
     def max_parts(self) -> int:
         """The most parts in which an island may send or fetch one range; 0 for none."""
 
@@ -127,7 +131,14 @@ class Fragments(Protocol):
     # -- rounds -----------------------------------------------------------------------------------
 
     async def merge(
-        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
+        self,
+        global_step: int,
+        fragment: int,
+        chosen: str,
+        *,
+        compress: bool,
+        damping: float,
+        frozen: Sequence[int],
     ) -> Merged | None:
         """Takes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
 

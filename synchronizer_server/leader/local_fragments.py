@@ -44,6 +44,7 @@ class LocalFragments:
 
     addresses: Final = ()
     can_damp: Final = True
+    can_freeze: Final = True
     is_serving: Final = True
 
     def __init__(
@@ -147,7 +148,14 @@ class LocalFragments:
     # -- rounds -----------------------------------------------------------------------------------
 
     async def merge(
-        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
+        self,
+        global_step: int,
+        fragment: int,
+        chosen: str,
+        *,
+        compress: bool,
+        damping: float,
+        frozen: Sequence[int],
     ) -> Merged:
         """See `Fragments`."""
         base, state = self._updates.version(fragment), self._updates.state(fragment)
@@ -161,6 +169,7 @@ class LocalFragments:
                 chosen=chosen,
                 compress=compress,
                 gradient=merger.take_sum(global_step, damping),
+                frozen=frozen,
                 on_gradient=partial(self._write_ahead, fragment),
             )
         )

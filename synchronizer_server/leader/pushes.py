@@ -114,6 +114,11 @@ async def _stage(
     """
     if header.encoding != transfer.encoding:
         raise malformed("a push was resumed with a different payload")
+    if header.frozen_pieces:
+        assert engine.layout is not None, "the core checked the fragment"
+        if max(header.frozen_pieces) >= len(engine.layout.fragments[header.fragment].pieces):
+            raise malformed("a push names a frozen piece that its fragment does not have")
+        transfer.frozen = frozenset(header.frozen_pieces)
 
     def progressed(num_bytes: int) -> None:
         engine.handle(ev.PushProgressed(key=transfer.key, staged_bytes=num_bytes))

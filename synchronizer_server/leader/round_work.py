@@ -18,6 +18,7 @@ from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
+from synchronizer_server.leader.frozen_pieces import FrozenPieces
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -55,7 +56,8 @@ class RoundWork:
         self._fragments = fragments
         self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
-        self.codecs = codecs
+        self._has_warned = False
+        self.codecs, self.frozen = codecs, FrozenPieces()
 
     async def merge(self, effect: fx.MergeRound) -> None:
         """Computes the result of a full round."""
@@ -77,9 +79,23 @@ class RoundWork:
         if chosen and self._deps.tape is not None:
             self._deps.tape.encoded(step, None, chosen)
         compress, damping = self.codecs.compresses(chosen), self._damping(step)
+        frozen = self._frozen_in(step)
+        if self._deps.tape is not None:
+            self._deps.tape.frozen(step, frozen)
         return await self._fragments.merge(
-            step, effect.fragment, chosen, compress=compress, damping=damping
+            step, effect.fragment, chosen, compress=compress, damping=damping, frozen=frozen
         )
+
+    def _frozen_in(self, global_step: int) -> list[int]:
+        """Returns the pieces that a round leaves as they are."""
+        round_ = self._deps.core.state.round(global_step)
+        frozen = [] if round_ is None else self.frozen.of(round_, self._deps.core.state.roster)
+        if not frozen or self._fragments.can_freeze:
+            return frozen
+        if not self._has_warned:
+            logger.warning("frozen layers may move, because a shard is too old; upgrade the shards")
+        self._has_warned = True
+        return []
 
     def _damping(self, global_step: int) -> float:
         """Returns the factor of a round's merged gradient, and reports one below 1."""

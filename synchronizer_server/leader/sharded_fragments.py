@@ -92,6 +92,11 @@ class ShardedFragments:
         return self._shards.can_damp
 
     @property
+    def can_freeze(self) -> bool:
+        """See `Fragments`."""
+        return all(view.support.can_freeze for view in self._shards.views)
+
+    @property
     def max_parts(self) -> int:
         """See `Fragments`."""
         return self._shards.max_parts
@@ -265,7 +270,14 @@ class ShardedFragments:
     # -- commits ----------------------------------------------------------------------------------
 
     async def merge(
-        self, global_step: int, fragment: int, chosen: str, *, compress: bool, damping: float
+        self,
+        global_step: int,
+        fragment: int,
+        chosen: str,
+        *,
+        compress: bool,
+        damping: float,
+        frozen: Sequence[int],
     ) -> Merged | None:
         """Runs the first phase. Returns None if the connection that held the sum has ended."""
         group = self.group
@@ -275,19 +287,12 @@ class ShardedFragments:
             codec=chosen,
             compress=compress,
             damping=damping,
+            frozen_pieces=frozen,
         )
-        if group is None or (version := await self._prepare(group, order)) is None:
+        if group is None or (merged := await self._prepare(group, order)) is None:
             return None
         self._settle(global_step, is_logged=True)
-        update = Update(
-            fragment=fragment,
-            base=self._deps.committer.updates.version(fragment),
-            result=version,
-            codec=codec_in_force(self._deps.settings.codec_down, chosen),
-            num_elements=group.ranges(fragment)[-1].stop,
-            payload=b"",
-        )
-        return Merged(state=ShardedState.of(version, len(self._shards)), update=update)
+        return merged
 
     async def prepare_roll_back(self, fragment: int, target: Version) -> None:
         """See `Fragments`."""
@@ -302,17 +307,28 @@ class ShardedFragments:
         order = pb.PrepareRange(
             global_step=global_step, fragment=fragment, roll_back_to=version_to(target)
         )
-        while (version := await self._prepare(await self.serving(), order)) is None:
+        while (merged := await self._prepare(await self.serving(), order)) is None:
             pass
-        state = ShardedState.of(version, len(self._shards))
-        return Merged(state=state, update=Update.full(fragment, version, state.published))
+        return merged
 
-    async def _prepare(self, group: Group, order: pb.PrepareRange) -> Version | None:
-        prepared = await group.prepare(order)
+    async def _prepare(self, group: Group, order: pb.PrepareRange) -> Merged | None:
+        prepared, fragment = await group.prepare(order), order.fragment
         if prepared is None or group is not self.group:
             return None  # the group has ended, which paused the rounds
-        self._update_bytes[order.fragment] = prepared.update_bytes
-        return Version(self._deps.claim.term, order.global_step, prepared.digest)
+        self._update_bytes[fragment] = prepared.update_bytes
+        version = Version(self._deps.claim.term, order.global_step, prepared.digest)
+        state = ShardedState.of(version, len(self._shards))
+        if prepared.is_whole or order.HasField("roll_back_to"):
+            return Merged(state=state, update=Update.full(fragment, version, state.published))
+        update = Update(
+            fragment=fragment,
+            base=self._deps.committer.updates.version(fragment),
+            result=version,
+            codec=codec_in_force(self._deps.settings.codec_down, order.codec),
+            num_elements=group.ranges(fragment)[-1].stop,
+            payload=b"",
+        )
+        return Merged(state=state, update=update)
 
     async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
         """Runs the second phase. The round may be published once this returns."""

@@ -77,16 +77,22 @@ class ShardSupport:
 
     Attributes:
         can_damp: whether it scales a round's merged gradient as told.
+        can_freeze: whether it leaves frozen pieces as they are; new in release 0.4.0.
         handles_snapshots: whether it writes and reads its ranges of a snapshot itself.
     """
 
     can_damp: bool = False
+    can_freeze: bool = False
     handles_snapshots: bool = False
 
     @classmethod
     def of(cls, info: shard_pb2.ShardInfo) -> Self:
         """Decodes the answer to a hello."""
-        return cls(can_damp=info.can_damp, handles_snapshots=info.handles_snapshots)
+        return cls(
+            can_damp=info.can_damp,
+            can_freeze=info.can_freeze,
+            handles_snapshots=info.handles_snapshots,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -208,10 +208,12 @@ class Prepared:
     Attributes:
         digest: the digest of the whole published copy.
         update_bytes: the size of its update, over all shards.
+        is_whole: whether some shard has no log entry for it, and so no change to send.
     """
 
     digest: bytes
     update_bytes: int
+    is_whole: bool
 
 
 class Group:
@@ -457,7 +459,8 @@ class Group:
         for shard in results:
             self.links[shard].view.num_rounds += order.global_step > 0
         digest = digest_of_slabs(x.slab_digests[order.fragment] for x in results.values())
-        return Prepared(digest, sum(x.update_bytes for x in results.values()))
+        is_whole = any(x.is_whole for x in results.values())
+        return Prepared(digest, sum(x.update_bytes for x in results.values()), is_whole)
 
     async def load(self, versions: Sequence[Version], sources: Sequence[str]) -> None:
         """Has the shards store versions and make them current, copying them from ``sources``."""

@@ -127,9 +127,9 @@ class Ranges:
         file = self._file(fragment, merged.update.result, is_entry=entry is not None)
 
         def write() -> None:
+            # An earlier attempt at this round may have left the other kind of file.
+            self._store.discard(file._replace(is_entry=entry is None))
             if entry is None:
-                # A round whose sum was lost may have logged an entry before it became a rollback.
-                self._store.discard(file._replace(is_entry=True))
                 self._store.write(file, encode_checkpoint(file, merged.state), None)
             else:
                 parts = [entry.header(), entry.step.gradient]

@@ -252,6 +252,7 @@ class Rounds:
                 chosen=chosen,
                 compress=compress,
                 gradient=logged,
+                frozen=() if gradient is None else order.frozen_pieces,
             )
 
         async with self._turns[global_step]:
@@ -265,6 +266,7 @@ class Rounds:
         return pb.ControlResponse(
             slab_digests={fragment: merged.state.slab_digests()},
             is_skipped=merged.is_skipped,
+            is_whole=merged.entry is None,
             update_bytes=len(merged.update.payload),
         )
 

@@ -82,7 +82,7 @@ class Shard:
         """Returns what the shard reports about itself."""
         info = self._measure()
         info.MergeFrom(self.totals)
-        info.can_damp = info.handles_snapshots = True
+        info.can_damp = info.can_freeze = info.handles_snapshots = True
         return info
 
     def ranges_for(self, layout: Layout, share: Share, settings: RunSettings) -> Ranges:

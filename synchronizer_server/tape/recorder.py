@@ -56,11 +56,13 @@ class _Details:
         rebased: the learners whose pushes were rebased from an older version.
         target: the version that a rollback restores.
         codecs: see `Recorder.encoded`.
+        frozen: see `Recorder.frozen`.
     """
 
     rebased: set[str] = field(default_factory=set)
     target: Version | None = None
     codecs: dict[str | None, str] = field(default_factory=dict)
+    frozen: Sequence[int] = ()
 
 
 class Recorder:
@@ -118,6 +120,11 @@ class Recorder:
         """Records the codec that ``auto`` chose for a push, or for the update if None."""
         self._details[global_step].codecs[learner_id] = codec
 
+    def frozen(self, global_step: int, pieces: Sequence[int]) -> None:
+        """Records the pieces that a round leaves as they are, in place of an earlier attempt's."""
+        if pieces or global_step in self._details:
+            self._details[global_step].frozen = pieces
+
     def take(self) -> bytes:
         """Removes and returns the records so far as a frame payload; empty if there are none."""
         frame, self.frame = self.frame, TapeFrame()
@@ -174,6 +181,7 @@ class Recorder:
     def _add_details(self, record: TapeRound, summary: fx.RoundSummary) -> None:
         details = self._details.pop(summary.global_step)
         record.codec = details.codecs.get(None, "")
+        record.frozen_pieces.extend(details.frozen)
         for item in record.contributions:
             item.rebased = item.learner_id in details.rebased
             item.codec = details.codecs.get(item.learner_id, "")

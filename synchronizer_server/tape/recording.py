@@ -165,6 +165,11 @@ class TapeSession:
         if not self._is_over:
             self._recorder.encoded(global_step, learner_id, codec)
 
+    def frozen(self, global_step: int, pieces: Sequence[int]) -> None:
+        """See `Recorder.frozen`."""
+        if not self._is_over:
+            self._recorder.frozen(global_step, pieces)
+
     def note(self, kind: str, detail: str, **numbers: int) -> None:
         """See `Recorder.note`."""
         if not self._is_over:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Self
 
@@ -74,6 +75,26 @@ class FragmentState:
             second_moment=None if self.second_moment is None else self.second_moment[start:stop],
             is_fresh=self.is_fresh,
         )
+
+    def stopped(self, before: FragmentState, spans: Sequence[slice]) -> FragmentState:
+        """Returns this state with the published copy of ``before`` in ``spans``, and all else zero.
+
+        The result is this very state if that changes nothing.
+        """
+        published, *others = self.all_named().values()
+        if all(
+            np.array_equal(published[span], before.published[span])
+            and not any(vector[span].any() for vector in others)
+            for span in spans
+        ):
+            return self
+        state = FragmentState.empty(len(published))
+        state.put(0, self)
+        for span in spans:
+            for vector in state.all_named().values():
+                vector[span] = 0
+            state.published[span] = before.published[span]
+        return state
 
     def named(self) -> dict[str, Floats]:
         """Returns the three vectors that every state has, by name."""

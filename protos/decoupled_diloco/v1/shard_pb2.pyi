@@ -168,6 +168,7 @@ class ControlResponse(_message.Message):
     IS_SKIPPED_FIELD_NUMBER: _builtins.int
     UPDATE_BYTES_FIELD_NUMBER: _builtins.int
     STAGED_BYTES_FIELD_NUMBER: _builtins.int
+    IS_WHOLE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The command whose result this is; 0 for a heartbeat, or for squares that await an answer."""
     reason: _builtins.str
@@ -178,6 +179,8 @@ class ControlResponse(_message.Message):
     """True if a prepared outer step would have produced NaN or infinity, and was skipped."""
     update_bytes: _builtins.int
     """Size of a prepared update."""
+    is_whole: _builtins.bool
+    """True if a prepared version has no log entry, so that its update is the whole range."""
     @_builtins.property
     def info(self) -> Global___ShardInfo:
         """With the result of a hello, and with every heartbeat."""
@@ -206,10 +209,11 @@ class ControlResponse(_message.Message):
         is_skipped: _builtins.bool = ...,
         update_bytes: _builtins.int = ...,
         staged_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        is_whole: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "is_skipped", b"is_skipped", "message", b"message", "number", b"number", "reason", b"reason", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -275,6 +279,7 @@ class ShardInfo(_message.Message):
     STORE_ID_FIELD_NUMBER: _builtins.int
     CAN_DAMP_FIELD_NUMBER: _builtins.int
     HANDLES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    CAN_FREEZE_FIELD_NUMBER: _builtins.int
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
@@ -300,6 +305,8 @@ class ShardInfo(_message.Message):
     """True if it applies PrepareRange.damping, which release 0.2.0 ignores."""
     handles_snapshots: _builtins.bool
     """True if it knows the commands for snapshots, which release 0.2.0 ignores."""
+    can_freeze: _builtins.bool
+    """True if it applies PrepareRange.frozen_pieces, which releases before 0.4.0 ignore."""
     max_parts: _builtins.int
     """The most parts in which it takes and sends one learner's range; 0 from release 0.2.0."""
     def __init__(
@@ -317,11 +324,12 @@ class ShardInfo(_message.Message):
         store_id: _builtins.str = ...,
         can_damp: _builtins.bool = ...,
         handles_snapshots: _builtins.bool = ...,
+        can_freeze: _builtins.bool = ...,
         max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -607,6 +615,7 @@ class PrepareRange(_message.Message):
     ROLL_BACK_TO_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
     DAMPING_FIELD_NUMBER: _builtins.int
+    FROZEN_PIECES_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Global step of the round; 0 for the seed."""
     fragment: _builtins.int
@@ -625,6 +634,10 @@ class PrepareRange(_message.Message):
     def roll_back_to(self) -> _types_pb2.Version:
         """The version whose published copy a rollback restores."""
 
+    @_builtins.property
+    def frozen_pieces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indices of the fragment's pieces that are to keep their values."""
+
     def __init__(
         self,
         *,
@@ -636,10 +649,11 @@ class PrepareRange(_message.Message):
         roll_back_to: _types_pb2.Version | None = ...,
         skip: _builtins.bool = ...,
         damping: _builtins.float = ...,
+        frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "damping", b"damping", "fragment", b"fragment", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "damping", b"damping", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["seed", "roll_back_to", "skip"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015

@@ -1260,6 +1260,7 @@ class PushHeader(_message.Message):
     RANGES_FIELD_NUMBER: _builtins.int
     SHARD_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    FROZEN_PIECES_FIELD_NUMBER: _builtins.int
     kind: Global___PushKind.ValueType
     """What it carries."""
     learner_id: _builtins.str
@@ -1316,6 +1317,10 @@ class PushHeader(_message.Message):
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Encoding]:
         """If not empty, no chunks follow: the ranges of the fragment go to their shards in these encodings."""
 
+    @_builtins.property
+    def frozen_pieces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indices of the fragment's pieces that the learner has frozen, and that still equal its base."""
+
     def __init__(
         self,
         *,
@@ -1340,10 +1345,11 @@ class PushHeader(_message.Message):
         ranges: _abc.Iterable[_types_pb2.Encoding] | None = ...,
         shard: _builtins.int = ...,
         part: _builtins.int = ...,
+        frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "clock", b"clock", "encoding", b"encoding", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "group", b"group", "has_feedback", b"has_feedback", "incarnation", b"incarnation", "kind", b"kind", "learner_id", b"learner_id", "local_step", b"local_step", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "offset_bytes", b"offset_bytes", "part", b"part", "payload_at_owner", b"payload_at_owner", "ranges", b"ranges", "shard", b"shard", "term", b"term", "trace", b"trace", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

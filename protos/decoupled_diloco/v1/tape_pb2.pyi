@@ -240,6 +240,7 @@ class TapeRound(_message.Message):
     ROLLED_BACK_TO_FIELD_NUMBER: _builtins.int
     CODEC_FIELD_NUMBER: _builtins.int
     DAMPING_FIELD_NUMBER: _builtins.int
+    FROZEN_PIECES_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Its global step."""
     fragment: _builtins.int
@@ -266,6 +267,10 @@ class TapeRound(_message.Message):
     def rolled_back_to(self) -> _types_pb2.Version:
         """Version that an operator put back in this round."""
 
+    @_builtins.property
+    def frozen_pieces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Indices of the fragment's pieces that kept their values, because the learners had frozen them."""
+
     def __init__(
         self,
         *,
@@ -279,10 +284,11 @@ class TapeRound(_message.Message):
         rolled_back_to: _types_pb2.Version | None = ...,
         codec: _builtins.str = ...,
         damping: _builtins.float = ...,
+        frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "measured_h", b"measured_h", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "damping", b"damping", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "damping", b"damping", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__measured_h: _TypeAlias = _typing.Literal["measured_h"]  # noqa: Y015
     _WhichOneofArgType__measured_h: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h"]  # noqa: Y015

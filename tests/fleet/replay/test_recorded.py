@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+from unittest import mock
 
 import pytest
 import torch
@@ -437,3 +438,52 @@ async def test_rounds_after_an_outage_are_damped_and_replay_from_tape_and_log(tm
     assert [x.damping for x in damped] == pytest.approx([1 / 3] * 4, abs=0.02)
     assert replay(tape, Toy).hash == hash_of(logged[p].digest() for p in range(4))
     assert replay_decisions(tape).num_rounds == bench.engine.core.state.committed
+
+
+def published_weight(bench):
+    """Returns the published copy of the middle layer's weight."""
+    model = Toy()
+    for fragment in bench.engine.layout.fragments:
+        vector = torch.tensor(bench.engine.updates.published(fragment.index))
+        model.parameters.write_fragment(fragment, vector)
+    return model.model[1].weight.detach()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
+async def test_layer_frozen_in_mid_run_stops_and_replays_from_tape_and_log(tmp_path, optimizer):
+    def step(toy, global_step, step=Toy.step):
+        toy.model[1].requires_grad_(not 8 <= global_step < 32)
+        return step(toy, global_step)
+
+    codecs = {"codec_up": "int4", "codec_down": "int4", "error_feedback": True}
+    with mock.patch.object(Toy, "step", step):
+        async with bench_in(tmp_path, **codecs, **outer_settings(optimizer)) as bench:
+            await bench.run(20)
+            frozen = published_weight(bench)
+            await bench.run(10)
+            assert torch.equal(published_weight(bench), frozen)
+            assert all(torch.equal(x.model[1].weight, frozen) for x in bench.toys.values())
+            await bench.run(14)
+            assert not torch.equal(published_weight(bench), frozen)
+            _, logged = bench.engine.deps.committer.store.load()
+        assert replay(Tape(tmp_path), Toy).hash == hash_of(logged[p].digest() for p in range(4))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("case", ["no gradient", "averaged copy", "absent learner trains it"])
+async def test_layer_that_only_looks_frozen_keeps_its_outer_step(tmp_path, case):
+    async with bench_in(tmp_path) as bench:
+        await bench.run(8)
+        layers = [bench.toys[name].model[1] for name in "abc"]
+        for layer in layers[: 2 if case == "absent learner trains it" else 3]:
+            layer.requires_grad_(case == "no gradient")
+        for toy in bench.toys.values() if case == "no gradient" else ():
+            toy.optimizer.param_groups[0]["params"] = [toy.model[0].weight]
+        for _ in range(12):
+            for x in (x for y in layers for x in y.parameters() if case == "averaged copy"):
+                x.data.view(-1)[-1] += 0.01
+            await bench.run(1, "ab" if case == "absent learner trains it" else "abc")
+    rounds = [x.round for x in Tape(tmp_path) if x.HasField("round")]
+    assert len(rounds) >= 16
+    assert not any(x.frozen_pieces for x in rounds)
