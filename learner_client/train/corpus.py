@@ -240,6 +240,7 @@ def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: flo
     for part in parts:
         plan.summary.extend(part.summary)
     plan.summary.check_bad_records(max_bad)
+    plan.summary.warn_of_empty_files()
     train = [x.shard for x in parts[: len(parts) - len(plan.held_out)]]
     if not any(x.num_tokens for x in train):
         raise UsageError(

@@ -13,9 +13,10 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.expansion import expand
 from learner_client.train.sources.formats import Format
 from learner_client.train.sources.manifests import refuse_streaming_format
-from learner_client.train.sources.names import Split, incomplete_series, series_of
+from learner_client.train.sources.names import incomplete_series, series_of
 from learner_client.train.sources.records import first_records
 from learner_client.train.sources.selection import REQUESTS_AT_ONCE, Selection
+from learner_client.train.sources.splits import Split
 from learner_client.train.sources.streams import DataFile, without_credentials
 from learner_client.train.sources.token_shards import AUTO, ShardLayout, layout_of, unknown_width
 
@@ -46,11 +47,13 @@ class Listing:
     Attributes:
         entries: the files to read, in order.
         skipped: the reason for each file that is left out, by name.
+        doubtful: the names of files that look like validation or test data, but are no split.
         warnings: doubts about the choice of files.
     """
 
     entries: list[Entry] = field(default_factory=list)
     skipped: dict[str, str] = field(default_factory=dict)
+    doubtful: set[str] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
 
 
@@ -77,8 +80,7 @@ def list_sources(
     found: dict[str, Entry] = {}
     listing = Listing()
     for number, source in enumerate(sources):
-        chosen, skipped = _choose(source, text_field, split)
-        listing.skipped |= skipped
+        chosen = _choose(source, text_field, split, listing)
         for entry in _entries(chosen, number, text_field, token_dtype):
             found.setdefault(entry.file.identity, entry)
     listing.entries = list(found.values())
@@ -90,9 +92,8 @@ def list_sources(
     return listing
 
 
-def _choose(
-    source: str, text_field: str, split: Split
-) -> tuple[dict[DataFile, Format], dict[str, str]]:
+def _choose(source: str, text_field: str, split: Split, listing: Listing) -> dict[DataFile, Format]:
+    """Returns the files of a source to read, and lists the skipped and doubtful ones."""
     files, folder, skipped = expand(source)
     name = without_credentials(source)
     root = folder
@@ -115,7 +116,9 @@ def _choose(
                 "with a pattern",
                 path=name,
             )
-    return {by_path[x]: kind for x, kind in selection.formats.items()}, skipped | selection.skipped
+    listing.skipped |= skipped | selection.skipped
+    listing.doubtful |= selection.doubtful
+    return {by_path[x]: kind for x, kind in selection.formats.items()}
 
 
 def _entries(

@@ -11,7 +11,7 @@ from typing import Any, Final
 from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
-from learner_client.train.sources.names import Split, split_of
+from learner_client.train.sources.splits import EVALUATION, Split, splits_among
 from learner_client.train.sources.streams import DataFile, IncompleteFileError, unreadable
 
 Folder = Mapping[str, DataFile]
@@ -34,7 +34,7 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
         UsageError: DATA_BINARY if a manifest is damaged, lists a missing file, or belongs to a
             format that cannot be read; CONFIG_CONFLICT if there are several datasets.
     """
-    listed: dict[str, Split | None] = {}
+    saved: dict[str, str] = {}
     dictionaries: dict[str, DataFile] = {}
     for path, file in folder.items():
         parent, name = posixpath.split(path)
@@ -49,12 +49,13 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
         elif name == "dataset_dict.json":
             dictionaries[parent] = file
         elif name == "state.json":
-            listed |= dict.fromkeys(_saved_dataset(file, parent, folder), split_of(parent))
-    if listed:
+            saved |= dict.fromkeys(_saved_dataset(file, parent, folder), parent)
+    if saved:
         for parent, file in dictionaries.items():
             _refuse_missing_splits(file, parent, folder)
-        _refuse_other_records(folder, listed)
-        return listed
+        _refuse_other_records(folder, saved)
+        splits = splits_among(saved.values(), needs_train=False)
+        return {path: splits[parent] for path, parent in saved.items()}
     card = card_of(folder)
     return dict(_card_files(card, folder)) if card else {}
 
@@ -62,11 +63,10 @@ def listed_files(folder: Folder) -> dict[str, Split | None]:
 def _refuse_missing_splits(manifest: DataFile, parent: str, folder: Folder) -> None:
     """Checks that every split to train on in a ``dataset_dict.json`` was saved."""
     try:
-        splits = json.loads(_content(manifest))["splits"]
-        needed = [x for x in splits if split_of(x) in {Split.TRAIN, None}]
+        splits = splits_among(json.loads(_content(manifest))["splits"], needs_train=False)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
         raise IncompleteFileError(manifest.name, "its list of splits does not parse") from error
-    for split in needed:
+    for split in (x for x in splits if splits[x] not in EVALUATION):
         if (path := posixpath.join(parent, split, "state.json")) not in folder:
             why = f"{manifest.name} lists its split, but it is missing"
             raise IncompleteFileError(path, why, "restore it, or give the other splits' folders")
@@ -141,10 +141,10 @@ def _card_files(card: DataFile, folder: Folder) -> Iterator[tuple[str, Split | N
         )
     for pattern, split in (present.get("default") or next(iter(present.values()), {})).items():
         paths = matches(pattern)
-        if not paths and split in {Split.TRAIN, None}:
+        if not paths and split not in EVALUATION:
             remedy = "download it, or choose the other files with a pattern"
             raise IncompleteFileError(pattern, f"{card.name} lists it, but it is missing", remedy)
-        yield from ((path, split or split_of(path)) for path in paths)
+        yield from ((path, split) for path in paths)
 
 
 def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
@@ -156,7 +156,7 @@ def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
 
     try:
         return {
-            "default" if x.get("default") else str(x.get("config_name")): dict(_patterns(x))
+            "default" if x.get("default") else str(x.get("config_name")): _splits_in(x)
             for x in yaml.safe_load(front[1]).get("configs") or ()
             if isinstance(x, dict)  # Early cards list only names.
         }
@@ -166,7 +166,13 @@ def _configurations(card: DataFile) -> dict[str, dict[str, Split | None]]:
         ) from error
 
 
-def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, Split | None]]:
+def _splits_in(configuration: dict[str, Any]) -> dict[str, Split | None]:
+    named = dict(_patterns(configuration))
+    splits = splits_among(named.values(), needs_train=False)
+    return {pattern: splits[name] for pattern, name in named.items()}
+
+
+def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, str]]:
     root = configuration.get("data_dir") or ""
     entries = configuration.get("data_files") or (["**"] if root else [])
     if isinstance(entries, dict):
@@ -174,4 +180,4 @@ def _patterns(configuration: dict[str, Any]) -> Iterator[tuple[str, Split | None
     for entry in [entries] if isinstance(entries, str) else entries:
         split, paths = ("", entry) if isinstance(entry, str) else (entry["split"], entry["path"])
         for path in [paths] if isinstance(paths, str) else paths:
-            yield posixpath.normpath(posixpath.join(root, path)), split_of(str(split))
+            yield posixpath.normpath(posixpath.join(root, path)), str(split)

@@ -1,29 +1,12 @@
-"""Reads a file's role from its name: its split, its series, or that it only accompanies data."""
+"""Reads a file's role from its name: its series, or that it only accompanies data."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
-
-
-class Split(StrEnum):
-    """The parts of a dataset."""
-
-    TRAIN = "train"
-    VALIDATION = "validation"
-    TEST = "test"
-
-
-SPLITS: Final = {
-    **dict.fromkeys(("train", "training"), Split.TRAIN),
-    **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), Split.VALIDATION),
-    **dict.fromkeys(("evaluation", "held", "heldout", "holdout"), Split.VALIDATION),
-    **dict.fromkeys(("test", "testing"), Split.TEST),
-}
 
 _DOCUMENTATION: Final = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation|changelog|datasheet|requirements)(\W.*)?"
@@ -56,15 +39,6 @@ def is_cache(path: str) -> bool:
 def words_of(name: str) -> list[str]:
     """Returns the runs of letters in a name, in lower case."""
     return re.findall("[a-z]+", name.lower())
-
-
-def split_of(path: str) -> Split | None:
-    """Returns the split that the innermost part of a path names, if any."""
-    for part in reversed(path.split("/")):
-        named = {SPLITS[word] for word in words_of(part) if word in SPLITS}
-        if named:
-            return next(split for split in Split if split in named)
-    return None
 
 
 def series_of(path: str) -> str:

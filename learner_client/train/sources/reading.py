@@ -133,8 +133,6 @@ class TokenReader:
             if entry.num_bad_records % _EARLY_CHECK_EVERY == 0:
                 # Bad records may be clustered, so only a majority stops the reading early.
                 self.summary.check_bad_records(max(self._reading.max_bad_fraction, 0.5))
-        if not entry.num_documents:
-            self.summary.warnings.append(f"{entry.name} holds no documents")
 
     def _document(self, pieces: Iterable[str], entry: FileSummary) -> Iterator[Ids]:
         tokenizer, separator = self._separator()

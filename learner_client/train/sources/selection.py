@@ -17,8 +17,8 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources import names
 from learner_client.train.sources.formats import BY_SUFFIX, SHARD_SUFFIXES, Format, format_of
 from learner_client.train.sources.manifests import Folder, card_of, listed_files
-from learner_client.train.sources.names import Split
 from learner_client.train.sources.records import first_records
+from learner_client.train.sources.splits import EVALUATION, SPLITS, Split, split_of, splits_among
 from learner_client.train.sources.streams import DataFile, IncompleteFileError
 from learner_client.train.sources.summary import describe_skipped
 from learner_client.train.sources.token_shards import header_layout, index_name, is_index
@@ -47,11 +47,13 @@ class Selection:
     Attributes:
         formats: the format of each chosen file, by path.
         skipped: the reason for each file that is left out, by name.
+        doubtful: the names of files that look like validation or test data, but are no split.
     """
 
     def __init__(self, source: str, files: Folder, text_field: str, split: Split) -> None:
         self.formats: dict[str, Format] = {}
         self.skipped: dict[str, str] = {}
+        self.doubtful: set[str] = set()
         self._source = source.rstrip("/")
         self._files = files
         self._text_field = text_field
@@ -67,6 +69,8 @@ class Selection:
         splits = self._splits_by_name(has_card=False)
         if len(set(splits.values())) > 1:
             self._keep_split(splits)
+        if len(set(map(split_of, self._files))) == 1:
+            self.doubtful.clear()  # The pattern names them.
         self._inspect(is_named=True)
 
     def choose_in_folder(self) -> None:
@@ -84,7 +88,9 @@ class Selection:
         if listed:
             self._skip(self._documentation(), "documentation or script of the dataset")
             self._skip((x for x in self._left if x not in listed), "not in the dataset's manifest")
-            self._keep_split({path: listed[path] for path in self._left})
+            by_name = self._compare(self._left)
+            self.doubtful -= {self._files[x].name for x in self._left if listed[x]}
+            self._keep_split({path: listed[path] or by_name[path] for path in self._left})
             self._inspect(is_named=True)
         else:
             self._choose_without_manifest(unknown)
@@ -132,18 +138,25 @@ class Selection:
 
     def _splits_by_name(self, *, has_card: bool) -> dict[str, Split | None]:
         """Returns each file's split. In the name of a note or a program, "test" is just a word."""
-        splits = {path: names.split_of(path) for path in self._left}
         texts = {x for x, file in self._left.items() if BY_SUFFIX.get(file.suffix) is Format.TEXT}
         plain = {x for x in texts if self._left[x].suffix in {".txt", ".text"}}
         named = (set(names.words_of(x.partition(".")[0].partition("/")[0])) for x in plain)
         last_words = {word for x in plain for word in names.words_of(x)[-2:-1]}
         is_dataset = (
             has_card
-            or {Split.TRAIN} < {splits[x] for x in plain} - {None}
-            or any(words and words <= names.SPLITS.keys() for words in named)
-            or (texts - self._documentation() <= plain and last_words & names.SPLITS.keys())
+            or {Split.TRAIN} < set(map(split_of, plain)) - {None}
+            or any(words and words <= SPLITS.keys() for words in named)
+            or (texts - self._documentation() <= plain and last_words & SPLITS.keys())
         )
-        return splits | dict.fromkeys(texts - plain if is_dataset else texts)
+        notes = texts - plain if is_dataset else texts
+        return self._compare(self._left.keys() - notes) | dict.fromkeys(notes)
+
+    def _compare(self, paths: Iterable[str]) -> dict[str, Split | None]:
+        """Returns the splits among some files, and notes the doubtful ones."""
+        splits = splits_among(paths, needs_train=self._split is Split.TRAIN)
+        suspects = (x for x in splits if split_of(x) in EVALUATION and splits[x] not in EVALUATION)
+        self.doubtful = {self._files[x].name for x in suspects}
+        return splits
 
     def _keep_split(self, splits: dict[str, Split | None]) -> None:
         if self._split is Split.TRAIN:
@@ -229,7 +242,7 @@ class Selection:
         total, text = self._size(paths), self._size(families.get(Format.TEXT, []))
         for candidates in (
             [x for x in shards if x == _INDEXED],
-            [x for x in shards if self._split in map(names.split_of, families[x])],
+            [x for x in shards if self._split in map(split_of, families[x])],
             shards if total - text > _OUTWEIGHS * text else [],
             [Format.TEXT] if text > _OUTWEIGHS * (total - text) else [],
         ):

@@ -11,6 +11,8 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
+from learner_client.train.sources.formats import Format
+from learner_client.train.sources.names import series_of
 
 SUMMARY_FILE: Final = "sources.json"
 """Apart from ``corpus.json``, in which release 0.1.0 refuses unknown keys."""
@@ -94,6 +96,17 @@ class Summary:
                 f"{num_bad:,} of {num_all:,} records are bad; the first, {self.first_bad_record}. "
                 f"Repair them, check --text-field, or raise --max-bad-fraction ({max_fraction:g})",
             )
+
+    def warn_of_empty_files(self) -> None:
+        """Adds the warnings. An empty text is usual, unless it is one of a series of shards."""
+        empty = {x.name: x for x in self.files if not (x.num_documents and x.num_tokens)}
+        series = {series_of(x.name) for x in self.files if x.name not in empty}
+        numbered = {x for x in series if "*" in x}
+        self.warnings += [
+            f"{name} holds no documents; if it should, download it again"
+            for name, file in empty.items()
+            if file.format != Format.TEXT or series_of(name) in numbered
+        ]
 
     def describe(self) -> list[str]:
         """Returns a line for each format that was read and for each reason to skip."""

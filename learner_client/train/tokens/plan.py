@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 import math
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.errors import some_of
 from learner_client.train.sources.listing import Entry, list_sources
-from learner_client.train.sources.names import Split, split_of
+from learner_client.train.sources.splits import EVALUATION, Split, splits_among
 from learner_client.train.sources.streams import without_credentials
 from learner_client.train.sources.summary import MAX_BAD_FRACTION, Summary
 from learner_client.train.sources.token_shards import AUTO, TOKEN_DTYPES
@@ -110,7 +110,7 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
         for source, share in zip(sources, shares, strict=False)
     ]
     notes += [f"held out {some_of(list(reserved.values()))}"] if reserved else []
-    warnings = train.warnings + _split_warnings(entries, sources)
+    warnings = train.warnings + _split_warnings(entries, sources, train.doubtful)
     is_indexed = _is_indexed(options, sum(x.file.size for x in entries))
     return Plan(
         train=tasks_for(entries, in_place=is_indexed),
@@ -121,18 +121,26 @@ def plan_corpus(sources: Sequence[str], options: CorpusOptions) -> Plan:
     )
 
 
-def _split_warnings(entries: Sequence[Entry], sources: Sequence[str]) -> list[str]:
-    """Warns of other splits beside the training split, which a shell names when it expands *."""
-    given = set(map(posixpath.normpath, sources))
-    named = (x.file.name for x in entries if x.file.name in given)
-    splits = {x: split_of(posixpath.basename(x)) for x in named}
-    others = [x for x in splits if splits[x] in {Split.VALIDATION, Split.TEST}]
-    if not others or Split.TRAIN not in splits.values():
-        return []
-    return [
-        f"the training data include {some_of(others)}; to leave out validation and test splits, "
-        "give the folder, or put the pattern in quotes"
-    ]
+def _split_warnings(
+    entries: Sequence[Entry], sources: Sequence[str], doubtful: Collection[str]
+) -> list[str]:
+    """Warns of training data that may be meant for evaluation."""
+    names, given = [x.file.name for x in entries], set(map(posixpath.normpath, sources))
+    warnings = []
+    if unsure := [x for x in names if x in doubtful and x not in given]:
+        warnings.append(
+            f"the training data include {some_of(unsure)}, beside which there is no training "
+            "split; if they are meant for evaluation, give them to --held-out-data"
+        )
+    # A shell names all splits when it expands *.
+    named = {x: posixpath.basename(x) for x in names if x in given}
+    splits = splits_among(named.values())
+    if others := [x for x in named if splits[named[x]] in EVALUATION]:
+        warnings.append(
+            f"the training data include {some_of(others)}; to leave out validation and test "
+            "splits, give the folder, or put the pattern in quotes"
+        )
+    return warnings
 
 
 def _is_indexed(options: CorpusOptions, num_bytes: int) -> bool:

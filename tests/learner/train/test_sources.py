@@ -305,7 +305,6 @@ def test_a_folder_gives_its_data_and_lists_the_rest(folder, chosen, skipped):
         ({"a.jsonl": LINES, "b.json.gz": BROKEN["cut.jsonl.gz"][0]}, "incomplete"),
         ({"0.jsonl": LINES, "1.jsonl.gz.part": b"x"}, "download has not finished"),
         ({"0.bin": SHARDS["nanogpt.bin"], "1.idx": b"MMIDIDX\0\0"}, "1.idx .* shard .* missing"),
-        ({"test.jsonl": LINES}, "test split"),
         (
             {"a.parquet": FORMATS["a.parquet"], "b.txt": b"text " * 200},
             r"in/\*.parquet' for Parquet; .*in/\*.txt' for text",
@@ -462,6 +461,80 @@ def test_a_test_split_that_a_shell_names_gets_a_warning(folder, read, tmp_path):
     assert bytes(read(f"{path}/test.jsonl", f"{path}/train.jsonl")) == 2 * CORPUS
     [warning] = load_summary(tmp_path / "out").warnings
     assert f"include {path}/test.jsonl;" in warning
+
+
+@pytest.mark.parametrize("pattern", ["", "/**/*"])
+@pytest.mark.parametrize(
+    ("trained", "left_out"),
+    [
+        ("cooking game-dev physics software-testing", ""),
+        ("dog-training game-dev test-driven-design", ""),
+        ("cooking dev physics", ""),
+        ("test", ""),
+        ("react react-testing vue", ""),
+        ("game-dev train", "val"),
+        ("cooking/0 game-dev/0", ""),
+        ("train/a train/game-dev", "test/a"),
+        ("training_data_train", "training_data_val training_data_test"),
+        ("training_data", "training_data_validation"),
+        ("train_training_mix", "val_training_mix"),
+        ("train/training_mix", "val/training_mix"),
+        ("game-dev-train", "game-dev-test"),
+        ("dev/train", "dev/test"),
+        ("train_large", "validation_matched test_small held_out"),
+        ("wiki-train", "val-000-of-001-a09b74b3ef9c3b56"),
+        ("c4-train.00000", "c4-validation.00000"),
+        ("shard_00 shard_01", "val test/00"),
+        ("books wiki", "books.test val_wiki"),
+    ],
+)
+def test_a_name_is_a_split_only_beside_a_training_split(folder, trained, left_out, pattern):
+    path = folder({f"{x}.jsonl": LINES for x in f"{trained} {left_out}".split()})
+    assert set(chosen_in(path, pattern)) == {f"{x}.jsonl" for x in trained.split()}
+
+
+def test_a_suffix_may_name_the_split(folder):
+    assert chosen_in(folder({"a.train": b"one", "a.valid": b"two"}), "/a.*") == ["a.train"]
+
+
+def test_evaluation_data_without_a_training_split_gets_a_warning(folder, read, tmp_path):
+    path = folder(dict.fromkeys(("data.jsonl", "val.jsonl", "test.jsonl"), LINES))
+    read(path, held_out_data=[path])
+    summary = load_summary(tmp_path / "out")
+    assert summary.notes == [f"held out {path}/val.jsonl"]
+    [warning] = summary.warnings
+    assert mentions(warning, f"{path}/test.jsonl", "--held-out-data")
+    assert "val.jsonl" not in warning
+    assert not list_sources([f"{path}/val.jsonl", f"{path}/te*"]).doubtful
+
+
+def test_topics_in_a_manifest_are_no_splits(folder):
+    state = b'{"_data_files": [{"filename": "a.arrow"}]}'
+    files = {"state.json": state, "a.arrow": FORMATS["stream.arrow"]}
+    path = folder({f"{x}/{y}": files[y] for x in ("game_dev", "physics", "test") for y in files})
+    assert chosen_in(path) == ["game_dev/a.arrow", "physics/a.arrow"]
+
+
+@pytest.mark.parametrize("corpus_format", ["packed", "indexed"])
+@pytest.mark.parametrize(
+    ("name", "full", "empty", "warns"),
+    [
+        ("part-{}.jsonl", LINES, b"", True),
+        ("part-{}.txt", CORPUS, b"", True),
+        ("{}.npy", npy_of(np.array(IDS, "<u2")), npy_of(np.array([], "<u2")), True),
+        ("{}.bin", llmc_of(20240520, 1, "<u2"), llmc_of(20240520, 1, "<u2", []), True),
+        ("{}/__init__.py", CORPUS, b"", False),
+    ],
+    ids=["records", "text", "array", "llm.c", "code"],
+)
+def test_an_empty_shard_gets_a_warning(
+    folder, tmp_path, *, name, full, empty, warns, corpus_format
+):
+    path = folder({name.format(x): empty if x == 1 else full for x in range(3)})
+    options = {"sequence_length": 2, "corpus_format": corpus_format}
+    write_corpus([path], tmp_path / "out", ByteTokenizer(), **options)
+    named = [x.split()[0] for x in load_summary(tmp_path / "out").warnings]
+    assert named == [f"{path}/{name.format(1)}"] * warns
 
 
 def test_a_weighted_source_without_one_sequence_is_refused(folder, read, tmp_path):
