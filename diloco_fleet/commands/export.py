@@ -74,8 +74,8 @@ def _upload_description(source: Path, out: Url) -> None:
 
 
 def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
-    files, folders = export
-    adapters = [out / x.folder if x.folder else out for x in folders if x.adapter_config]
+    files, forms = export
+    adapters = [out / x.folder if x.folder else out for x in forms if x.adapter_config]
     where = str(files[0]) if len(files) == 1 else f"{len(files) - 1} shards in {out}"
     if adapters:
         where = str(out)
@@ -86,7 +86,11 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     for folder in adapters:
         place = repr(str(folder)) if isinstance(folder, Path) else f"<a local copy of {folder}>"
         click.echo(f"load this adapter with peft.PeftModel.from_pretrained(base_model, {place})")
-    for note in (note for contents in folders for note in contents.notes):
+    if adapters and not forms[-1].adapter_config:
+        click.echo(
+            "or load the model's file into the PEFT model with load_state_dict(strict=False)"
+        )
+    for note in (note for contents in forms for note in contents.notes):
         click.echo(note, err=True)
 
 
@@ -105,7 +109,7 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     default="auto",
     show_default=True,
     help="name the tensors as a PEFT adapter, state_dict() or named_parameters() does; auto is "
-    "adapter for a PEFT model, and else state-dict",
+    "state-dict, and for a PEFT model both that and adapter",
 )
 @click.option(
     "--dtype",
@@ -140,8 +144,8 @@ def command(
     SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
     of a running synchronizer (several separated by commas). The run is not disturbed, and the
     model's code is not needed. Tensors have the names of the model's state_dict(); tied weights and
-    persistent buffers are included. A PEFT model gives an adapter. Earlier weights in the directory
-    are replaced; other files, such as config.json, stay.
+    persistent buffers are included. A PEFT model also gives an adapter. Earlier weights in the
+    directory are replaced; other files, such as config.json, stay.
     For a run of the shipped trainer, a missing config.json is written with the tokenizer's files.
     """
     max_shard_bytes = _parse_size(max_shard_size)

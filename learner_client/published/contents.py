@@ -19,7 +19,7 @@ from learner_client.model.safetensors_io import Entry
 from learner_client.published.model import PublishedModel
 
 Names = Literal["auto", "adapter", "state-dict", "parameters"]
-"""The names in an export. ``auto`` is ``adapter`` for a PEFT model, and else ``state-dict``."""
+"""The names in an export. ``auto`` is ``state-dict``, and for a PEFT model ``adapter`` too."""
 
 _FOLDER_NAME: Final = re.compile(r"\w[\w .+-]*")
 _THROUGH_THE_MODEL: Final = "load the run into the model with load_published, and save it yourself"
@@ -27,11 +27,11 @@ _THROUGH_THE_MODEL: Final = "load the run into the model with load_published, an
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contents:
-    """The contents of one folder of an export.
+    """One form of the model in an export: the whole model, or an adapter.
 
     Attributes:
         entries: its tensors, which are read on demand.
-        folder: its name below the export's directory; empty for that directory.
+        folder: its folder below the export's directory; empty for that directory.
         adapter_config: the contents of ``adapter_config.json``; None for a whole model.
         lacking: names of the tensors that belong into it, but that the run does not hold.
         notes: sentences for the user about what is missing, each with its remedy.
@@ -47,7 +47,7 @@ class Contents:
 def contents_of(
     model: PublishedModel, names: Names = "auto", *, as_float32: bool = False
 ) -> list[Contents]:
-    """Returns the folders of an export: one, unless several adapters are trained.
+    """Returns the forms in an export: first the adapters, then the whole model.
 
     Raises:
         UsageError: CONFIG_CONFLICT if ``names`` is ``adapter`` and the run describes none.
@@ -56,16 +56,17 @@ def contents_of(
     tensors = _Tensors(model, as_float32)
     with _reading_description():
         described = ExportNames.from_json("" if names == "parameters" else model.export_names)
-        if described.adapters and names in ("auto", "adapter"):
-            return _adapters(model, tensors, described)
-    if names == "adapter":
+        has_adapters = described.adapters and names in ("auto", "adapter")
+        forms = _adapters(model, tensors, described) if has_adapters else []
+        if names != "adapter":
+            forms.append(_whole_model(model, tensors, described, notes_gaps=not forms))
+    if not forms:
         why = described.adapter_problem or "it trains none, or was begun by an earlier release"
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"the run has no PEFT adapter ({why}); leave out --names, or {_THROUGH_THE_MODEL}",
         )
-    with _reading_description():
-        return [_whole_model(model, tensors, described)]
+    return forms
 
 
 class _Tensors:
@@ -104,7 +105,9 @@ def _held_by(model: PublishedModel, as_float32: bool) -> Iterator[Entry]:
         yield Entry(name, tuple(tensor.shape), dtype, partial(tensor.to, dtype))
 
 
-def _whole_model(model: PublishedModel, tensors: _Tensors, described: ExportNames) -> Contents:
+def _whole_model(
+    model: PublishedModel, tensors: _Tensors, described: ExportNames, *, notes_gaps: bool
+) -> Contents:
     gone = {*described.removed, *described.added}
     added, unmade = tensors.entries(described.added)
     lacking, notes = [], []
@@ -113,8 +116,8 @@ def _whole_model(model: PublishedModel, tensors: _Tensors, described: ExportName
         ("buffers", [name for name in model.omitted_buffers if name not in gone]),
         ("tensors", unmade),
     ):
-        if names:
-            lacking += names
+        lacking += names
+        if names and notes_gaps:
             notes.append(
                 f"not included: the {kind} {some_of(names)}; build the model as the learners do, "
                 "then load this export with load_state_dict(strict=False)"
@@ -164,8 +167,8 @@ def _adapters(model: PublishedModel, tensors: _Tensors, described: ExportNames) 
         folders.append(contents)
     if others := [name for name in tensors.parameters if name not in used]:
         folders[0].notes.append(
-            f"not included: {some_of(others)}, which were frozen when the run began; if they were "
-            "trained later, export with --names state-dict"
+            f"not included in the adapter: {some_of(others)}, which were frozen when the run "
+            "began; if they were trained later, load the form of --names state-dict"
         )
     return folders
 

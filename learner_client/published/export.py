@@ -34,10 +34,10 @@ _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
 
 
 class Export(NamedTuple):
-    """The files that an export wrote, and the contents of each of its folders."""
+    """The files that an export wrote, and the forms of the model that they hold."""
 
     files: list[Path | Url]
-    folders: list[Contents]
+    forms: list[Contents]
 
 
 def write_export(
@@ -48,10 +48,10 @@ def write_export(
     as_float32: bool = False,
     max_shard_bytes: int = MAX_SHARD_BYTES,
 ) -> Export:
-    """Writes ``model.safetensors``, shards and their index, or a PEFT adapter, tensor by tensor.
+    """Writes ``model.safetensors``, or shards and their index, and PEFT adapters, tensor by tensor.
 
     Weights that the directory holds under these names are replaced once all new files are
-    complete. Other files are left alone.
+    complete. Other files are left alone. So is a base model beside which an adapter is written.
 
     Args:
         model: what to write.
@@ -66,7 +66,14 @@ def write_export(
         DilocoError: DISK_FULL, STORAGE_FAILED, an error of object storage or of `contents_of`.
     """
     export = Export([], contents_of(model, names, as_float32=as_float32))
-    for contents in export.folders:
+    first, last = export.forms[0], export.forms[-1]
+    if first.adapter_config and not last.adapter_config and _holds_another_model(directory, last):
+        export.forms.pop()
+        first.notes.append(
+            f"{directory} holds the weights of another model, which are kept; to get this run's "
+            f"{MODEL_FILE} too, export into another directory"
+        )
+    for contents in export.forms:
         folder = directory / contents.folder if contents.folder else directory
         if contents.adapter_config is None:
             _check_no_base_model(contents.lacking, (folder / x for x in _weights_in(folder)))
@@ -165,6 +172,12 @@ def _index(shards: dict[str, list[Entry]]) -> Iterator[bytes]:
 
 def _json(value: object) -> Iterator[bytes]:
     yield (json.dumps(value, indent=2) + "\n").encode()
+
+
+def _holds_another_model(directory: Path | Url, contents: Contents) -> bool:
+    """Whether a directory's weights have a tensor that would be lost with them."""
+    written = {"__metadata__", *(entry.name for entry in contents.entries)}
+    return not all(written.issuperset(_tensor_names(directory / x)) for x in _weights_in(directory))
 
 
 def _check_no_base_model(lacking: Collection[str], old: Iterable[Path | Url]) -> None:

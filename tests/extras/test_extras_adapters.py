@@ -68,6 +68,37 @@ def test_export_equals_save_pretrained(tmp_path, config):
     assert_loads_as(tmp_path / "out", model)
 
 
+def test_export_also_holds_the_state_dict_and_replaces_its_own(tmp_path):
+    model = peft.get_peft_model(base_model(), lora())
+    run = StoredRun(tmp_path / "store", model, num_fragments=2)
+    for _ in range(2):
+        run.advance(2)
+        run_export(tmp_path / "store", tmp_path / "out")
+        trained = {name: x for name, x in model.named_parameters() if x.requires_grad}
+        assert bits(load_file(tmp_path / "out/model.safetensors")) == bits(trained)
+    run.store.close()
+    run_export(tmp_path / "store", tmp_path / "only", "--names", "adapter")
+    assert not (tmp_path / "only/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("max_shard_size", ["1GB", "2KB"])
+def test_export_into_the_folder_of_the_base_model_keeps_it(tmp_path, max_shard_size):
+    base_model().save_pretrained(tmp_path / "out", max_shard_size=max_shard_size)
+    before = {x: x.read_bytes() for x in (tmp_path / "out").iterdir()}
+    model = peft.get_peft_model(base_model(), lora())
+    assert "another directory" in export(tmp_path, model)
+    assert {x: x.read_bytes() for x in before} == before
+    assert_loads_as(tmp_path / "out", model)
+
+
+def test_transformers_loads_the_adapter_and_not_the_state_dict(tmp_path):
+    base_model().save_pretrained(tmp_path / "base")
+    model = peft.get_peft_model(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), lora())
+    export(tmp_path, model)
+    loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
+    assert torch.equal(loaded(TOKENS).logits, model.eval()(TOKENS).logits)
+
+
 def test_adapter_has_a_layer_that_was_unfrozen_by_hand(tmp_path):
     model = peft.get_peft_model(base_model(), lora())
     model.get_base_model().transformer.ln_f.requires_grad_(True)
