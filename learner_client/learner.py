@@ -26,10 +26,10 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Incarnation, Version
-from learner_client.checkpoint.process_state import ProcessState
-from learner_client.checkpoint.restorer import RunFacts
+from learner_client.checkpoint.finder import RunFacts
+from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
-from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.checkpoint.training_state import SavedLearner, TrainingState
 from learner_client.config.environment import read_environment
@@ -60,10 +60,9 @@ from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync, Fetched
 from learner_client.sync.carrier import carrier_of
-from learner_client.sync.checkpointer import Checkpointer, Storage
-from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.link import Identity
 from learner_client.sync.local import LocalRun, local_settings
+from learner_client.sync.state_manager import StateManager, StateOptions
 from learner_client.sync.worker import Worker
 from learner_client.transport.base import Transport
 from learner_client.transport.leaders import LeaderSearch, search_for
@@ -153,8 +152,7 @@ class Learner(Batching):
         UsageError: the model or the arguments are invalid.
     """
 
-    _checkpointer: Checkpointer
-    _capture: Callable[[], TrainingState]
+    _states: StateManager
     _search: LeaderSearch | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
@@ -179,12 +177,12 @@ class Learner(Batching):
         merged_buffers: str | Collection[str] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
         check_updates: bool = True,
-        inner_state: InnerState | None = None,
+        inner_state: InnerState | Registry | None = None,
         recover: str | None = None,
         checkpoints: str | Path | Url | None = None,
         checkpoint_every_s: float | None = None,
         resume_from: str | Path | Url | None = None,
-        stateful: Mapping[str, Stateful] | ProcessState | None = None,
+        stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
         security: Security | None = None,
@@ -218,9 +216,11 @@ class Learner(Batching):
         options |= {"embedding_names": embedding_names, "check_updates": check_updates}
         self._set_up_model(model, frozen_weights or self._defaults.frozen_mode(learner_id), options)
         self._set_up_buffers(merged_buffers)
-        state = self._set_up_state(inner_state, recover, stateful, options["weight_copies"])
-        _check_has_state(state, checkpoints=checkpoints, resume_from=resume_from, stateful=stateful)
-        self._set_up_storage(state, snapshots, training_state)
+        states = self._registry_of(inner_state, stateful, options["weight_copies"])
+        _check_has_state(
+            states, checkpoints=checkpoints, resume_from=resume_from, stateful=stateful
+        )
+        self._set_up_states(states, recover, snapshots, training_state)
         self._set_up_search(address, security, transport, connect)
 
     # -- training loop ---------------------------------------------------------------------
@@ -279,21 +279,22 @@ class Learner(Batching):
             raise self._exchange.failure
         self._watchdog.on_step()
         self._exchange.signals = self._probe.after_step()
+        self._states.before_step()
         self._check_model()
         if has_diverged := self._divergence.needs_restore():
             self._exchange.void_progress()
         if isinstance(worker, LocalRun):
             worker.publish_due()
         progress = self._exchange.data.trained(num_samples)
-        if self._boundary.cross(num_tokens, progress, self._capture) and isinstance(worker, Worker):
+        is_captured = self._boundary.cross(num_tokens, progress, self._states.capture_for_snapshot)
+        if is_captured and isinstance(worker, Worker):
             worker.on_checkpoint_captured()
         if has_diverged:
-            self._inner.repair()
+            self._states.repair()
             self._buffers.repair()
-        self._inner.serve(self._exchange.core)
         self._buffers.after_step(num_tokens, is_finished=self.finished)
         self._schedule.follow(self.global_step)
-        self._checkpointer.after_step()
+        self._states.after_step()
         now = time.perf_counter()
         loop_s, self._stepped_at = now - self._stepped_at, now
         self._exchange.report(
@@ -464,9 +465,8 @@ class Learner(Batching):
             raise UsageError(
                 Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
             )
-        self._checkpointer.resume(saved := saved_state_from(state))
-        self._exchange.fresh_at = saved.fresh_at
-        self.assume_restored()
+        self._states.declare_restored(saved_state_from(state))
+        self._restores_itself = True
 
     def assume_restored(self) -> None:
         """Declares that the script restores the optimizer by itself. Call it before entering.
@@ -474,7 +474,8 @@ class Learner(Batching):
         The learner then reads no checkpoint, asks no peer, skips no batches and does not warn of
         fresh state. ``load_state_dict`` implies it.
         """
-        self._inner.is_restored = self._restores_itself = True
+        self._states.declare_restored()
+        self._restores_itself = True
 
     def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
         """Overwrites the model with the published parameters, which all learners share.
@@ -544,17 +545,17 @@ class Learner(Batching):
             self._hooks.remove()
             self._probe.fingerprints.close()
             self._buffers.before_leaving()
-            self._checkpointer.save_at_stop(
+            self._states.save_at_stop(
                 lambda: self._model is not None and self._model.replacement.have_changed()
             )
             self._leave(reason, timeout_s)
-            self._checkpointer.close()
+            self._states.close()
 
     def _on_exit(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
         self._monitor.journal.on_error(error)
         if kind is not None and issubclass(kind, Exception):
-            self._checkpointer.skip_last_checkpoint()
+            self._states.skip_last_checkpoint()
         return termination.reason_for_leaving(kind, error)
 
     def _leave(self, reason: str, timeout_s: float) -> None:
@@ -629,10 +630,8 @@ class Learner(Batching):
     def _new_worker(self) -> Worker | LocalRun:
         frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._local_settings) is not None:
-            self._checkpointer.restore(RunFacts())
-            return LocalRun(
-                self._exchange, self._parameters, settings, self._checkpointer.saved, frozen
-            )
+            self._states.restore(RunFacts())
+            return LocalRun(self._exchange, self._parameters, settings, self._states.saved, frozen)
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
         self._frozen_check.watch(tensor.name for tensor in frozen)
@@ -643,16 +642,15 @@ class Learner(Batching):
             identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
             search=self._search,
             runtime=self._runtime,
-            checkpointer=self._checkpointer,
-            inner=self._inner,
+            states=self._states,
             buffers=self._buffers,
         )
 
     def _begin(self, buffers: Fetched) -> None:
-        saved = self._checkpointer.saved
+        saved = self._states.saved
         self._boundary.begin(saved, self.settings)
         self._buffers.begin(buffers, is_restored=saved is not None and not self.finished)
-        self._checkpointer.begin(self._monitor.journal, is_finished=self.finished)
+        self._states.begin(self._monitor.journal, is_finished=self.finished)
         if saved is not None:
             saved.published.clear()  # else they outlive the updates that replace them
             self._wake()
@@ -737,62 +735,42 @@ class Learner(Batching):
             leave=lambda: self._leave("SIGTERM", _CLOSE_S),
         )
 
-    def _set_up_state(
+    def _registry_of(
         self,
-        inner_state: InnerState | None,
-        recover: str | None,
-        stateful: Mapping[str, Stateful] | ProcessState | None,
+        inner_state: InnerState | Registry | None,
+        stateful: Mapping[str, Stateful] | None,
         weight_copies: WeightCopiesAdapter | None,
-    ) -> ProcessState | None:
-        """Returns the state for checkpoints, or None if the optimizer or module is unknown."""
+    ) -> Registry | None:
+        """Returns None if the optimizer is unknown. An island passes the registry of its ranks."""
         inner_state = inner_state or self._hooks.inner_state
-        if recover is None:
-            recover = "params" if inner_state is None else self._defaults.recover
-        self._inner = InnerWork(inner_state, recover)
-        if isinstance(stateful, ProcessState):  # An island passes that of all its ranks.
-            return stateful
-        if inner_state is None or not isinstance(self._parameters, ModuleParameters):
-            return None
-        module = self._parameters.module
-        return ProcessState(module, inner_state, stateful, self._position, weight_copies)
+        if inner_state is None or isinstance(inner_state, Registry):
+            return inner_state
+        module = self._parameters.module if isinstance(self._parameters, ModuleParameters) else None
+        return Registry(module, inner_state, stateful, self._position, weight_copies)
 
-    def _set_up_storage(
+    def _set_up_states(
         self,
-        state: ProcessState | None,
+        registry: Registry | None,
+        recover: str | None,
         snapshots: SnapshotDirectory | str | Path | Url | None,
         training_state: Callable[[SavedLearner], TrainingState] | None,
     ) -> None:
-        defaults, can_capture = self._defaults, bool(state or training_state)
-        if snapshots is None and can_capture:
+        defaults = self._defaults
+        if snapshots is None and (training_state or (registry and registry.can_save)):
             snapshots = defaults.snapshots
-        if (snapshots and not can_capture) or (training_state and not snapshots):
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "give snapshots together with the optimizer, inner_state or training_state",
-            )
-        if not isinstance(snapshots, SnapshotDirectory):
-            snapshots = SnapshotDirectory(snapshots) if snapshots else None
-        self._exchange.snapshots = exchange = SnapshotExchange(snapshots)
-        self._checkpointer = checkpointer = Checkpointer(
-            self._identity.learner_id,
-            exchange=self._exchange,
-            inner=self._inner,
-            state=state,
-            storage=Storage(
-                checkpoints=defaults.checkpoints,
-                checkpoint_every_s=defaults.checkpoint_every_s,
-                resume_from=defaults.resume_from,
-                has_snapshots=snapshots is not None and training_state is None,
-                join_timeout_s=self._join_timeout_s,
-            ),
-            saved_state=self._boundary.saved_state,
+        options = StateOptions(
+            recover=recover if recover is not None else defaults.recover if registry else "params",
+            checkpoints=defaults.checkpoints,
+            checkpoint_every_s=defaults.checkpoint_every_s,
+            resume_from=defaults.resume_from,
+            snapshots=snapshots,
+            training_state=None if training_state is None else lambda: training_state(self),
+            join_timeout_s=self._join_timeout_s,
         )
-        self._has_checkpoints = checkpointer.is_active
-        self._capture = exchange.tracked(
-            checkpointer.capture_for_snapshot
-            if training_state is None
-            else lambda: training_state(self)
+        self._states = StateManager(
+            self._identity.learner_id, self._exchange, registry, options, self._boundary.saved_state
         )
+        self._has_checkpoints = self._states.has_files
 
     def _set_up_model(
         self, model: nn.Module | Parameters, frozen_weights: str | None, options: Mapping[str, Any]
@@ -837,8 +815,8 @@ class Learner(Batching):
         )
 
 
-def _check_has_state(state: ProcessState | None, **arguments: object) -> None:
-    if state is None and (given := [name for name, value in arguments.items() if value]):
+def _check_has_state(registry: Registry | None, **arguments: object) -> None:
+    if not (registry and registry.can_save) and (given := [k for k, x in arguments.items() if x]):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"{given[0]} needs an nn.Module and its optimizer; pass the optimizer, or "

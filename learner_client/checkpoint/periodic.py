@@ -22,18 +22,18 @@ _MAX_SHARE: Final = 0.02
 """Long copies are spaced so that they take at most this share of the training time."""
 
 
-class Checkpoints:
+class PeriodicWriter:
     """Keeps one learner's newest checkpoint, and replaces it atomically. It never raises.
 
     Args:
         path: the file.
-        capture: copies the state. Its arguments are ``path`` and the current `token`.
+        capture: copies the state. Its arguments are ``path`` and `checkpoint_id`.
         every_s: seconds between two checkpoints.
         warn: receives the cause when checkpoints start to fail. Any thread may call it.
         clock: monotonic seconds.
 
     Attributes:
-        token: identifies the rank files that belong to the file now at ``path``.
+        checkpoint_id: identifies the rank files that belong to the file now at ``path``.
     """
 
     def __init__(
@@ -54,7 +54,8 @@ class Checkpoints:
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
         self._writing: Future[None] | None = None
         self._failure: object = None
-        self.token = ""
+        self._has_given_way = False
+        self.checkpoint_id = ""
 
     def save_if_due(self) -> None:
         """Saves if a checkpoint is due. A slow write delays the next one, but never training."""
@@ -65,14 +66,26 @@ class Checkpoints:
         """Waits for the previous write, copies the state on this thread and queues its write."""
         if self._writing is not None:
             wait([self._writing])
-        began = self._clock()
+        began, self._has_given_way = self._clock(), False
         try:
-            self._writing = self._pool.submit(self._write, self._capture(self._path, self.token))
+            self._writing = self._pool.submit(
+                self._write, self._capture(self._path, self.checkpoint_id)
+            )
         except Exception as error:  # A failed checkpoint must not stop training.
             self._on_failure(error)
         copy_s = self._clock() - began
         least_s = copy_s / _MAX_SHARE if copy_s > _LONG_COPY_S else 0.0
         self._due_at = began + max(self._every_s, least_s)
+
+    def give_way(self) -> None:
+        """Expects the write in flight to fail, since its copy is released, and repeats it soon."""
+        if self._writing is not None and not self._writing.done():
+            self._has_given_way = True
+            self.make_due()
+
+    def make_due(self) -> None:
+        """Lets the next `save_if_due` save, however recent the last checkpoint is."""
+        self._due_at = self._clock()
 
     def close(self) -> None:
         """Waits for the pending write."""
@@ -81,12 +94,13 @@ class Checkpoints:
     def _write(self, state: TrainingState) -> None:
         try:
             # A killed process leaves an unfinished file, which may take the room for this one.
-            remove_leftovers(self._path, keep=self.token, rank=0)
+            remove_leftovers(self._path, keep=self.checkpoint_id, rank=0)
             write_checkpoint(self._path, state)
-            self.token = index_of(state)["token"]
-            remove_leftovers(self._path, keep=self.token)
+            self.checkpoint_id = index_of(state)["token"]
+            remove_leftovers(self._path, keep=self.checkpoint_id)
         except Exception as error:
-            self._on_failure(error)
+            if not self._has_given_way:
+                self._on_failure(error)
         else:
             if self._failure is not None:
                 _LOG.info("checkpoints are written again")
@@ -105,8 +119,8 @@ def write_checkpoint(path: Location, state: TrainingState) -> None:
     Raises:
         DilocoError: ``NON_FINITE``, or as ``save_training_state``.
     """
-    for key, value in state.inner.items():
-        if not is_finite(value):
+    for key in state.inner:
+        if not is_finite(state.inner[key]):
             raise DilocoError(Reason.NON_FINITE, f"{key} is not finite; the last checkpoint stays")
     locations.make_parent(path)
     save_training_state(path, state)

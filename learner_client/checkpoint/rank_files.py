@@ -1,28 +1,29 @@
 """The files of an island's checkpoint, and how any number of ranks reads them.
 
-Rank 0 writes the main file, as a single process does. Rank R writes ``MAIN@TOKEN.rank-R``, with a
-new random token for each checkpoint. The main file holds an index with that token and is committed
-last, so a checkpoint never mixes files of different steps.
+Rank 0 writes the main file, as a single process does. Rank R writes ``MAIN@ID.rank-R``, with a new
+random id for each checkpoint. The main file holds an index with that id and is committed last, so a
+checkpoint never mixes files of different steps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final, TypedDict
+import functools
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, NotRequired, TypedDict
 
 import torch
 
-from decoupled_diloco.errors import Reason, UsageError
-from learner_client.checkpoint import locations
+from learner_client.checkpoint import locations, resharding
 from learner_client.checkpoint.locations import Location
-from learner_client.checkpoint.outline import Tensors, json_from
-from learner_client.checkpoint.training_state import TrainingState
+from learner_client.checkpoint.outline import json_from
+from learner_client.checkpoint.resharding import Box, Kind, Piece, Shard, shape_of, whole_box
+from learner_client.checkpoint.training_state import TrainingState, load_training_state
+from learner_client.model.inner_state import parameter_of
+from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 
 INDEX: Final = "ranks"
 """Key of the index in ``TrainingState.extra``."""
-
-Box = list[list[int]]
-"""Start and stop in each dimension of the whole tensor."""
 
 
 class Holding(TypedDict):
@@ -31,24 +32,24 @@ class Holding(TypedDict):
     Attributes:
         boxes: the rank's shard of each of the model's tensors.
         inner: the keys of its optimizer state.
-        source: this rank, or an equal one. In that case the other two are empty.
+        source: this rank, or one with equal weights and optimizer state. In that case this file
+            has only the buffers.
+        kinds: describes the optimizer state. Release 0.3.0 did not write it, nor the next.
+        is_partitioned: whether the optimizer divides the parameters among the ranks.
     """
 
     boxes: dict[str, Box]
     inner: list[str]
     source: int
+    kinds: NotRequired[dict[str, Kind]]
+    is_partitioned: NotRequired[bool]
 
 
 class Index(TypedDict):
-    """The token of a checkpoint's files, and their contents by rank."""
+    """The checkpoint's id, which the format calls ``token``, and its files' contents by rank."""
 
     token: str
     ranks: list[Holding]
-
-
-def whole_box(tensor: torch.Tensor) -> Box:
-    """Returns the box of a tensor that is not sharded."""
-    return [[0, size] for size in tensor.shape]
 
 
 def index_of(main: TrainingState) -> Index:
@@ -56,21 +57,22 @@ def index_of(main: TrainingState) -> Index:
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
-    boxes = {name: whole_box(tensor) for name, tensor in main.model.items()}
-    return Index(token="", ranks=[Holding(boxes=boxes, inner=list(main.inner), source=0)])
+    boxes = {name: whole_box(tensor.shape) for name, tensor in main.model.items()}
+    kinds: dict[str, Kind] = {key: (x.shape, "", "") for key, x in main.inner.items()}
+    return Index(token="", ranks=[Holding(boxes=boxes, inner=list(kinds), source=0, kinds=kinds)])
 
 
-def rank_file(main: Location, token: str, rank: int) -> Location:
+def rank_file(main: Location, checkpoint_id: str, rank: int) -> Location:
     """Returns the location of one rank's file."""
-    return locations.with_ending(main, f"@{token}.rank-{rank}") if rank else main
+    return locations.with_ending(main, f"@{checkpoint_id}.rank-{rank}") if rank else main
 
 
 def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> None:
-    """Removes one learner's unfinished files, and its rank files of other tokens than ``keep``.
+    """Removes one learner's unfinished files, and its rank files of other ids than ``keep``.
 
     Args:
         main: the learner's main file, which stays.
-        keep: the token of the committed checkpoint.
+        keep: the id of the committed checkpoint.
         rank: remove only this rank's files.
     """
 
@@ -80,9 +82,9 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
             name = name[1:].rsplit(".", 2)[0]
         # An "@" in a learner id is quoted, so no other learner's files can match.
         owner, _, ending = name.partition("@")
-        token, _, writer = ending.partition(".rank-")
+        checkpoint_id, _, writer = ending.partition(".rank-")
         is_ours = owner == main.name and (rank is None or (writer or "0") == str(rank))
-        return is_ours and (is_unfinished or token not in ("", keep))
+        return is_ours and (is_unfinished or checkpoint_id not in ("", keep))
 
     found = locations.files_in(locations.parent_of(main))
     locations.remove(x for x in found if is_left_over(x.name))
@@ -92,74 +94,101 @@ class ShardReader:
     """Reads one rank's shards from a checkpoint, and opens only the files that hold them.
 
     Args:
-        index: the checkpoint's index.
+        path: the main file.
+        index: its index.
         rank: the reading rank.
-        load: returns the file of a saved rank. It is called once per tensor, so it should cache.
+        main: the contents of the main file, if this rank has read it.
+
+    Attributes:
+        num_ranks: the ranks that wrote the checkpoint.
+        shapes: the whole shape of each of the model's tensors.
     """
 
-    def __init__(self, index: Index, rank: int, load: Callable[[int], TrainingState]) -> None:
-        self._ranks = index["ranks"]
-        self._inner = [set(holding["inner"]) for holding in self._ranks]
-        self._load = load
-        # With unchanged ranks, this file suffices, and is on this machine.
-        self._nearest = self._ranks[rank % len(self._ranks)]["source"]
+    def __init__(self, path: Location, index: Index, rank: int, main: TrainingState | None) -> None:
+        self._ranks, self.num_ranks = index["ranks"], len(index["ranks"])
+        self._file_of = functools.partial(rank_file, path, index["token"])
+        self._files = {} if main is None else {0: main}
+        # With unchanged ranks, these two files suffice, and are on this machine.
+        self._rank = rank % self.num_ranks
+        self._source = self._ranks[self._rank]["source"]
+        self._pieces: dict[str, list[Piece]] = defaultdict(list)
+        for writer, holding in enumerate(self._ranks):
+            for name, box in holding["boxes"].items():
+                self._pieces[name].append(Piece(writer, name, box))
+        self.shapes = {
+            name: [max(stop for _, stop in x) for x in zip(*(x.box for x in pieces), strict=True)]
+            for name, pieces in self._pieces.items()
+        }
 
-    def shape_of(self, name: str) -> tuple[int, ...] | None:
-        """Returns the whole shape of a model's tensor, or None if it was not saved."""
-        boxes = self._boxes_of(name).values()
-        dimensions = zip(*boxes, strict=True)
-        return tuple(max(stop for _, stop in dim) for dim in dimensions) if boxes else None
+    def file(self, rank: int | None = None) -> TrainingState:
+        """Returns a rank's file; by default that of the reading rank, or of one that it follows."""
+        rank = self._rank if rank is None else rank
+        if rank not in self._files:
+            self._files[rank] = load_training_state(self._file_of(rank))
+        return self._files[rank]
 
     def model_tensor(self, name: str, box: Box) -> torch.Tensor:
         """Returns a box of a model's tensor."""
-        return self._assemble(name, box, self._boxes_of(name), lambda rank: self._load(rank).model)
+        return self._assemble("model", self._pieces[name], box)
 
-    def inner_tensor(self, key: str, name: str, box: Box | None) -> torch.Tensor:
-        """Returns optimizer state for a box of parameter ``name``; without a box, as saved.
+    def inner(
+        self, shards: Mapping[str, Shard], *, world_size: int, is_partitioned: bool
+    ) -> NotedTensors:
+        """Returns the optimizer state for these parameters. Raises as `resharding.select`."""
+        source = self._ranks[self._source]
+        elsewhere = self.shapes.keys() - shards.keys() if world_size > 1 else set()
+        if (
+            world_size == self.num_ranks
+            and is_partitioned == source.get("is_partitioned", is_partitioned)
+            and not any(parameter_of(key) in elsewhere for key in source["inner"])
+            and all(
+                source["boxes"].get(name) == x.box
+                for name, x in shards.items()
+                if name in self.shapes
+            )
+        ):
+            own = self.file(self._source).inner
+            return noted(own, notes_of(own))
+        saved = [
+            {name: Shard(name, self.shapes[name], box) for name, box in x["boxes"].items()}
+            for x in self._ranks
+        ]
+        wholes = resharding.combine(saved, [_kinds_in(x) for x in self._ranks])
+        shapes = {key: whole.shape for key, whole in wholes.items()}
+        taken = resharding.select(shapes, shards, elsewhere=elsewhere)
+        state = {k: self._assemble("inner", wholes[x].pieces, box) for k, (x, box) in taken.items()}
+        return noted(
+            state, resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
+        )
 
-        Raises:
-            UsageError: ``LAYOUT_MISMATCH`` if it cannot be resharded.
-        """
-        holders = [rank for rank, keys in enumerate(self._inner) if key in keys]
-        held = {r: [] if box is None else self._ranks[r]["boxes"][name] for r in holders}
-        return self._assemble(key, box or [], held, lambda rank: self._load(rank).inner)
+    def _assemble(self, part: str, pieces: Sequence[Piece], box: Box) -> torch.Tensor:
+        def read(piece: Piece) -> torch.Tensor:
+            tensor: torch.Tensor = getattr(self.file(piece.rank), part)[piece.key]
+            return tensor
 
-    def _boxes_of(self, name: str) -> dict[int, Box]:
-        return {rank: x["boxes"][name] for rank, x in enumerate(self._ranks) if name in x["boxes"]}
-
-    def _assemble(
-        self, key: str, box: Box, held: dict[int, Box], tensors_of: Callable[[int], Tensors]
-    ) -> torch.Tensor:
-        holders = sorted(held, key=lambda rank: (held[rank] != box, rank != self._nearest))
-        first = tensors_of(holders[0])[key]
-        if held[holders[0]] == box or not first.ndim:
+        pieces = sorted(
+            pieces, key=lambda x: (x.box != box, x.rank != self._rank, x.rank != self._source)
+        )
+        first = read(pieces[0])
+        if pieces[0].box == box or not first.ndim:
             return first
-        result = first.new_empty(_shape_of(box))
-        copied: list[Box] = []
-        for rank in holders:
-            both = [[max(a, c), min(b, d)] for (a, b), (c, d) in zip(box, held[rank], strict=True)]
-            if both in copied or any(start >= stop for start, stop in both):
+        result = first.new_empty(shape_of(box))
+        done: list[Box] = []
+        for piece in pieces:
+            both = [[max(a, c), min(b, d)] for (a, b), (c, d) in zip(box, piece.box, strict=True)]
+            if both in done or any(start >= stop for start, stop in both):
                 continue
-            shard = tensors_of(rank)[key]
-            if list(shard.shape) != _shape_of(held[rank]):
-                raise _not_reshardable(key)
-            result[index_within(both, box)] = shard[index_within(both, held[rank])]
-            copied.append(both)
+            if list(read(piece).shape) != shape_of(piece.box):
+                raise resharding.not_reshardable(piece.key)
+            within = functools.partial(resharding.index_within, both)
+            result[within(box)] = read(piece)[within(piece.box)]
+            done.append(both)
         return result
 
 
-def index_within(box: Sequence[Sequence[int]], outer: Sequence[Sequence[int]]) -> tuple[slice, ...]:
-    """Returns a box as an index into the tensor that holds the box ``outer``."""
-    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(box, outer, strict=True))
-
-
-def _shape_of(box: Box) -> list[int]:
-    return [stop - start for start, stop in box]
-
-
-def _not_reshardable(key: str) -> UsageError:
-    return UsageError(
-        Reason.LAYOUT_MISMATCH,
-        f"state {key} is neither a number nor of its parameter's shape, so it cannot be resharded; "
-        "start as many ranks as saved it",
-    )
+def _kinds_in(holding: Holding) -> dict[str, Kind]:
+    """State of release 0.3.0 is taken to be like its parameter, until its file shows otherwise."""
+    return holding.get("kinds") or {
+        key: (shape_of(holding["boxes"].get(parameter_of(key), [])), "", "")
+        for key in holding["inner"]
+    }

@@ -105,6 +105,7 @@ class SnapshotExchange:
 
     def __init__(self, directory: SnapshotDirectory | None = None) -> None:
         self._lock = threading.Lock()
+        self._writing = threading.Lock()
         self._marks = SnapshotMarks()
         self.directory = directory
         self._captured: tuple[SnapshotName, TrainingState] | None = None
@@ -136,15 +137,10 @@ class SnapshotExchange:
         """A number that changes while a checkpoint is copied or written, and is 0 afterwards."""
         return self._meter.count
 
-    def tracked(self, capture: Callable[[], TrainingState]) -> Callable[[], TrainingState]:
-        """Returns a function that calls ``capture`` and counts its progress."""
-
-        def capture_tracked() -> TrainingState:
-            self._meter.advance()
-            with self._meter.tracking():
-                return capture()
-
-        return capture_tracked
+    @property
+    def holds_copy(self) -> bool:
+        """Whether a captured checkpoint is waiting, or being written."""
+        return self._captured is not None or self._writing.locked()
 
     def joined(self, term: int, cut: int) -> None:
         """Handles a successful join."""
@@ -178,14 +174,24 @@ class SnapshotExchange:
                 self._missing.append((name, "an update above the cut was applied first"))
             self._marks.applied(version)
 
-    def captured(self, name: SnapshotName, state: TrainingState | None) -> None:
-        """Stores a captured checkpoint, replacing an unwritten one. None means capture failed."""
+    def capture(
+        self, learner_id: str, name: SnapshotName, copy: Callable[[], TrainingState]
+    ) -> bool:
+        """Keeps a copy in place of an unwritten one. A failure is reported, and returns False."""
+        self._meter.advance()
+        try:
+            with self._meter.tracking():
+                captured = name, copy()
+        except Exception as error:  # A failed snapshot must not stop training.
+            _LOG.exception("%s: could not capture snapshot %s", learner_id, name)
+            with self._lock:
+                self._marks.captured()
+                self._missing.append((name, f"its state could not be copied: {error}"))
+            return False
         with self._lock:
             self._marks.captured()
-            if state is not None:
-                self._captured = (name, state)
-            else:
-                self._missing.append((name, "its state could not be copied; see its log"))
+            self._captured = captured
+        return True
 
     def take_missing(self) -> list[tuple[SnapshotName, str]]:
         """Takes the snapshots that this learner will miss, each with the reason."""
@@ -198,16 +204,18 @@ class SnapshotExchange:
 
         The synchronizer omits a learner that reports a failure or never returns the marker.
         """
-        with self._lock:
-            captured, self._captured = self._captured, None
-        if captured is None:
-            return
+        with self._writing:
+            with self._lock:
+                captured, self._captured = self._captured, None
+            if captured is not None:
+                self._write(learner_id, *captured)
+
+    def _write(self, learner_id: str, name: SnapshotName, state: TrainingState) -> None:
         assert self.directory is not None, "captured with a directory only"
-        name, state = captured
         try:
             with self._meter.tracking():
                 self.directory.write(name, learner_id, state)
-        except DilocoError as error:
+        except Exception as error:  # Such as that of a copy that a later snapshot has released.
             _LOG.error(
                 "%s: could not write its checkpoint for snapshot %s: %s", learner_id, name, error
             )

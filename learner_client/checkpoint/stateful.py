@@ -19,6 +19,8 @@ from learner_client.data.position import DataPosition
 from learner_client.model.subclasses import plain_copy
 
 _GROUPS: Final = "optimizer groups"
+_PEAKS: Final = ("base_lrs", "max_lrs", "eta_min", "min_lrs")
+"""The attributes in which schedulers keep rates from the script."""
 _RATE_TOLERANCE: Final = 0.05
 """A learning rate that goes back by less than this share is not worth a warning."""
 
@@ -92,15 +94,19 @@ class StatefulObjects:
             if key in saved
         }
 
-    def restore(self, tensors: Tensors, *, is_resized: bool) -> None:
+    def restore(self, tensors: Tensors, *, is_resized: bool, with_data: bool = True) -> None:
         """Loads the objects that were saved. A loader's state fits only the same ranks."""
         for name, value in self._objects.items():
-            if OBJECT_MARK + name not in tensors or (is_resized and isinstance(value, DataLoader)):
+            is_left_out = (is_resized or not with_data) and isinstance(value, DataLoader)
+            is_left_out |= value is self._position and not with_data
+            if is_left_out or OBJECT_MARK + name not in tensors:
                 continue
             try:
-                value.load_state_dict(unflatten(OBJECT_MARK + name, tensors))
+                state = unflatten(OBJECT_MARK + name, tensors)
                 if isinstance(value, LRScheduler):
-                    _apply_rates(value)
+                    self.rates.load_scheduler(value, state)
+                else:
+                    value.load_state_dict(state)
             except Exception as error:  # It is the user's code.
                 self.problems.add(f"the state of {name!r} is not restored: {error!r}")
         if is_resized:
@@ -148,16 +154,22 @@ class _GroupValues:
 
 
 class RateCheck:
-    """Notices a learning-rate schedule that began again at a restart.
+    """Notices a schedule that began again at a restart, and a rate that the user has changed.
 
     An optimizer does not know its schedulers, and a script may compute the rate itself. So this
-    compares a process's first rates with the first and last of the one that wrote the checkpoint.
+    compares a process's rates with those of the one that wrote the checkpoint.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
         self._first: list[float] | None = None
         self._saved: Mapping[str, Any] = {}
+        # The current rate of an optimizer that has trained is no longer the one in the script.
+        self._given = [
+            _number(group.get("initial_lr", None if each.state else group.get("lr")))
+            for each in optimizers
+            for group in getattr(each, "param_groups", ())
+        ]
 
     def after_step(self) -> str | None:
         """Returns a warning if this was the first step and the schedule has begun again."""
@@ -175,26 +187,49 @@ class RateCheck:
                 )
         return None
 
-    def state_dict(self) -> dict[str, list[float] | None]:
-        """Returns each group's rate at this process's first step, and now."""
-        return {"first": self._first, "last": self._rates()}
+    def load_scheduler(self, scheduler: LRScheduler, state: dict[str, Any]) -> None:
+        """Loads a scheduler's position, and scales its rates as the script's own have changed."""
+        pairs = zip(self._groups(), self._given, self._saved.get("given", ()), strict=False)
+        factors = {id(group): now / then for group, now, then in pairs if now is not None and then}
+        parts = _parts_of(scheduler)
+        peaks = [{k: getattr(x, k) for k in _PEAKS if hasattr(x, k)} for x in parts]
+        scheduler.load_state_dict(state)
+        groups = scheduler.optimizer.param_groups
+        if any(factors.get(id(group), 1) != 1 for group in groups):
+            for part, own in zip(parts, peaks, strict=True):
+                rates = zip(groups, part.get_last_lr(), strict=False)
+                vars(part).update(own, _last_lr=[x * factors.get(id(g), 1) for g, x in rates])
+        apply_rates(scheduler)
+
+    def state_dict(self) -> dict[str, object]:
+        """Returns each group's rate in the script, at this process's first step, and now."""
+        return {"given": self._given, "first": self._first, "last": self._rates()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Keeps the rates for comparison, and does not change the optimizer."""
         self._saved = state
 
+    def _groups(self) -> list[dict[str, Any]]:
+        return [x for each in self._optimizers for x in getattr(each, "param_groups", ())]
+
     def _rates(self) -> list[float]:
-        groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
-        rates = (group.get("lr") for group in groups)
-        numbers = (x.tolist() if isinstance(x, torch.Tensor) else x for x in rates)
-        return [float(x) for x in numbers if isinstance(x, int | float)]
+        return [x for group in self._groups() if (x := _number(group.get("lr"))) is not None]
+
+
+def _number(rate: object) -> float | None:
+    rate = rate.tolist() if isinstance(rate, torch.Tensor) else rate
+    return float(rate) if isinstance(rate, int | float) else None
+
+
+def _parts_of(scheduler: LRScheduler) -> list[LRScheduler]:
+    return [scheduler, *(x for y in getattr(scheduler, "_schedulers", ()) for x in _parts_of(y))]
 
 
 def _is_weight(owner: Stateful, key: str, tensor: torch.Tensor) -> bool:
     return "/" in key and (isinstance(owner, nn.Module) or hasattr(tensor, "to_local"))
 
 
-def _apply_rates(scheduler: LRScheduler) -> None:
+def apply_rates(scheduler: LRScheduler) -> None:
     """Sets the optimizer's rates, from which most schedulers compute the next ones."""
     for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
         # A rate that is a tensor keeps its identity, for compiled and captured steps.

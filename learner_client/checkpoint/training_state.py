@@ -9,10 +9,12 @@ from __future__ import annotations
 import hashlib
 import json
 import random
+import re
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -32,9 +34,10 @@ from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
-from learner_client.model.inner_state import InnerState
+from learner_client.model.inner_state import InnerState, copied
 from learner_client.model.parameters import plain_name
-from learner_client.model.subclasses import plain_copy, write_values
+from learner_client.model.safetensors_io import metadata_for, noted, notes_in, notes_of
+from learner_client.model.subclasses import write_values
 from learner_client.model.tensors import bytes_of
 
 OBJECT_MARK: Final = "@"
@@ -49,7 +52,8 @@ unknown key in alphabetical order, which is this one."""
 
 _DIGEST: Final = "sha256"
 _HEADER_BYTES: Final = 1024
-"""The metadata lies within this many bytes of a file's start."""
+"""The label lies within this many bytes of a file's start. Notes may follow it."""
+_LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
 _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
 _MT19937_STATE_SIZE: Final = 624
 _SLICE_BYTES: Final = 4 << 20
@@ -104,7 +108,7 @@ class TrainingState:
             data: the position in the training data.
         """
         return cls(
-            model={name: on_host(tensor) for name, tensor in tensors_of(model).items()},
+            model=copied(tensors_of(model)),
             inner=inner_state.capture(),
             learner=learner.state_dict(),
             rng=capture_rng(),
@@ -132,15 +136,23 @@ class TrainingState:
 
     def to_dict(self) -> Tensors:
         """Returns one flat dict of tensors, suitable for safetensors."""
+        return {name: look_up() for name, look_up in self._flat().items()}
+
+    def _flat(self) -> dict[str, Callable[[], torch.Tensor]]:
+        """Looks each tensor up when it is needed, so that a write keeps no released copy alive."""
         data = {
             name: torch.tensor(value, dtype=torch.int64, device="cpu")
             for name, value in self.data.items()
         }
         values = (self.model, self.inner, self.learner, self.rng, data, self.extra)
         parts = zip(_PARTS, values, strict=True)
-        flat = {f"{part}.{name}": value for part, items in parts for name, value in items.items()}
+        flat: dict[str, Callable[[], torch.Tensor]] = {
+            f"{part}.{name}": partial(items.__getitem__, name)
+            for part, items in parts
+            for name in items
+        }
         if self.extra:
-            flat[_FORMAT_KEY] = torch.tensor([2], device="cpu")
+            flat[_FORMAT_KEY] = partial(torch.tensor, [2], device="cpu")
         return flat
 
 
@@ -189,12 +201,13 @@ def save_training_state(path: Path | Url | str, state: TrainingState) -> None:
 
 
 def _slices_of(state: TrainingState) -> Iterator[memoryview]:
-    tensors = state.to_dict()
-    metadata = {_DIGEST: _digest(tensors)}
+    entries = [safetensors_io.entry_of(*item) for item in state._flat().items()]
+    metadata = {_DIGEST: _digest(entries)}
     if "origin" in state.learner:
         metadata["origin"] = json.dumps(json_from(state.learner["origin"]))
         metadata["global_step"] = str(int(state.learner["versions"][:, 1].max()))
-    yield from safetensors_io.iter_slices(tensors, metadata, _SLICE_BYTES)
+    metadata |= metadata_for(notes_of(state.inner))
+    yield from safetensors_io.iter_slices(entries, metadata, _SLICE_BYTES)
     if state.other_ranks is not None:
         state.other_ranks.result()  # Their error keeps this file from being committed.
 
@@ -213,10 +226,10 @@ def read_label(path: Path | Url) -> Label:
         DilocoError: an error of the storage.
     """
     start = locations.read_start(path, _HEADER_BYTES) if locations.exists(path) else b""
-    text = start.decode(errors="replace").partition('"__metadata__":')[2]
     try:
-        metadata, _ = json.JSONDecoder().raw_decode(text)
-        return Label(Origin(**json.loads(metadata["origin"])), int(metadata["global_step"]))
+        found = dict(_LABEL.findall(start.decode(errors="replace")))
+        origin, global_step = (json.loads(json.loads(found[x])) for x in ("origin", "global_step"))
+        return Label(Origin(**origin), int(global_step))
     except (ValueError, KeyError, TypeError):
         return Label(Origin(), 0)
 
@@ -250,12 +263,14 @@ def _load(path: Path, source: Path | Url) -> TrainingState:
         try:
             with safe_open(path, framework="pt") as file:
                 metadata = file.metadata() or {}
+                notes = notes_in(metadata)
                 tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         except (SafetensorError, ValueError, RuntimeError) as error:
             raise _corrupt(source, str(error)) from None
-    if metadata.get(_DIGEST) != _digest(tensors):
+    if metadata.get(_DIGEST) != _digest(safetensors_io.entries_of(tensors)):
         raise _corrupt(source, "its digest does not match")
-    return training_state_from(tensors)
+    state = training_state_from(tensors)
+    return replace(state, inner=noted(state.inner, notes))
 
 
 def tensors_of(model: nn.Module) -> Tensors:
@@ -267,12 +282,6 @@ def tensors_of(model: nn.Module) -> Tensors:
             seen.add(id(tensor))
             found[plain_name(name)] = tensor
     return found
-
-
-def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Copies a tensor, or this rank's shard of it, to the CPU."""
-    note_progress()
-    return plain_copy(tensor)
 
 
 def _check_model(state: Tensors, targets: Tensors) -> None:
@@ -351,12 +360,11 @@ def restore_rng(rng: Tensors) -> None:
 # -- files -----------------------------------------------------------------------------------
 
 
-def _digest(tensors: Tensors) -> str:
+def _digest(entries: list[safetensors_io.Entry]) -> str:
     digest = hashlib.sha256()
-    for name in sorted(tensors):
-        tensor = tensors[name]
-        digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
-        digest.update(bytes_of(tensor.reshape(-1)))
+    for entry in sorted(entries, key=lambda x: x.name):
+        digest.update(f"{entry.name} {entry.dtype} {entry.shape}\n".encode())
+        digest.update(bytes_of(entry.load().reshape(-1)))
         note_progress()
     return digest.hexdigest()
 

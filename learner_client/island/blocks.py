@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from torch import Tensor
 
 from decoupled_diloco.layout import Range
-from learner_client.checkpoint.rank_files import index_within
+from learner_client.checkpoint.resharding import index_within
 from learner_client.island.boxes import Box
 
 _MAX_IMBALANCE: Final = 9 / 8

@@ -23,13 +23,12 @@ from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.island.calls import Calls
-from learner_client.island.checkpoints import IslandState
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
 from learner_client.island.data_parallel import Batches, Step, find_batches, summed
-from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
+from learner_client.island.registry import IslandRegistry
 from learner_client.learner import Learner
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.inner_state import InnerState
@@ -99,7 +98,7 @@ class Island(Batching):
     """
 
     _learner: Learner | None = None
-    _training: IslandState | None = None
+    _registry: IslandRegistry | None = None
     _stepped_at = 0.0
     _loss: float | torch.Tensor | None = None
     _saves_at_stop = _is_in_step = False
@@ -155,13 +154,14 @@ class Island(Batching):
             self._place_ranks(given or find_batches(ranks, parts_of(model), None))
             if (local := inner_state or self._hooks.inner_state) is not None:
                 own = module, local, stateful, self._position, copies["weight_copies"]
-                self._training = IslandState(ranks, *own)
-                options["inner_state"] = IslandInnerState(
-                    ranks, self._calls, self._parameters, local
-                )
+                self._registry = IslandRegistry(ranks, self._calls, self._parameters, *own)
             self._calls.serve()
             options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
-            options |= {"learner_id": learner_id, "stateful": self._training or stateful}
+            options |= {
+                "learner_id": learner_id,
+                "inner_state": self._registry,
+                "stateful": stateful,
+            }
             self._create_learner(parts_of(model)[0], copies.get("optimizers", ()), options)
             on_failure.pop_all()
 
@@ -410,8 +410,8 @@ class Island(Batching):
                 self._learner.close(reason, timeout_s)
         finally:
             self._calls.close()
-            if self._training is not None:
-                self._training.close()
+            if self._registry is not None:
+                self._registry.close()
             self._supervision.close()
 
     def _steps_taken(self) -> int:
@@ -430,8 +430,8 @@ class Island(Batching):
     def _take_state(self, state: Mapping[str, Any]) -> None:
         self._state |= state
         self._versions |= {p: _version(*row) for p, *row in state["status"]["versions"]}
-        if self._training is not None:
-            self._training.finish_restore()  # Only after the join, and before the schedule moves.
+        if self._registry is not None:
+            self._registry.finish_restore()  # Only after the join, and before the schedule moves.
         self._schedule.follow(self.global_step)
 
     @property

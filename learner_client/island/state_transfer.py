@@ -25,6 +25,13 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from learner_client.checkpoint.transfer import (
+    Incoming,
+    IncomingTensors,
+    Outgoing,
+    OutgoingTensors,
+    oversized,
+)
 from learner_client.core.progress import ProgressMeter
 from learner_client.island.byte_streams import ByteStream, Windows
 from learner_client.island.calls import Call, Calls
@@ -34,16 +41,9 @@ from learner_client.island.messages import Message
 from learner_client.island.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.inner_state import DisposableState, not_safetensors
-from learner_client.model.safetensors_io import Spec
+from learner_client.model.inner_state import not_safetensors
+from learner_client.model.safetensors_io import NotedTensors, Spec, metadata_for
 from learner_client.model.tensors import bytes_of
-from learner_client.sync.state_transfer import (
-    Incoming,
-    IncomingState,
-    Outgoing,
-    OutgoingState,
-    oversized,
-)
 from learner_client.transport.runtime import Runtime
 
 WINDOW_BYTES = 16 << 20
@@ -53,8 +53,8 @@ _DIGEST_BYTES: Final = 16
 _END: Final = b"."
 """Ends rank 0's stream after the last lane, because the leader ends a recovery at its last byte."""
 
-Expect = Callable[[Sequence[Spec], dict[str, Tensor]], Tensor]
-"""Has the ranks allocate a state, and returns its token. It also enters that into the dict."""
+Expect = Callable[[Sequence[Spec], NotedTensors], None]
+"""Has the ranks allocate a state. The second argument has its notes, and becomes its handle."""
 
 
 class StateTransfers:
@@ -69,23 +69,23 @@ class StateTransfers:
         """The ranks that can send or receive windows now; 0 if only rank 0 can."""
         return self._calls.world_size if self._carrier.are_connected else 0
 
-    def outgoing(self, state: Tensor, donate: pb.Donate) -> Outgoing:
+    def outgoing(self, state: NotedTensors, donate: pb.Donate) -> Outgoing:
         """Returns the transfer of a captured state. For rank 0."""
         if count := min(self.max_lanes, donate.max_lanes):
             return _OutgoingLanes(self._calls, self._carrier, state, count, donate.shard_addresses)
         return _OutgoingWindows(self._calls, state)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, expect: Expect) -> Incoming:
-        """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingState`."""
+        """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingTensors`."""
         if header.HasField("lanes"):
             return _IncomingLanes(self._calls, self._carrier, header.lanes, max_bytes, expect)
-        return IncomingState(header.encoding, max_bytes, partial(self._buffers, expect))
+        return IncomingTensors(header.encoding, max_bytes, partial(self._buffers, expect))
 
     def _buffers(
-        self, expect: Expect, specs: Sequence[Spec], tensors: dict[str, Tensor]
+        self, expect: Expect, specs: Sequence[Spec], state: NotedTensors
     ) -> Iterator[npt.NDArray[np.uint8]]:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
-        state = expect(specs, tensors)
+        expect(specs, state)
         for [window] in _rounds(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
             buffer = host_vector(window[2] - window[1], torch.uint8)
             yield buffer.numpy()
@@ -106,13 +106,14 @@ class StateTransfers:
         self._shares[state].write(call, windows, data)
 
 
-def _stream_of(calls: Calls, state: Tensor) -> ByteStream:
+def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
     stream: ByteStream = calls.held.shares[calls.held.number(state)]
     return stream
 
 
-def _header_of(stream: ByteStream) -> bytes:
-    return safetensors_io.header_of([(x.name, x.shape, x.dtype) for x in stream.tensors], {})
+def _header_of(stream: ByteStream, state: NotedTensors) -> bytes:
+    specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
+    return safetensors_io.header_of(specs, metadata_for(state.notes))
 
 
 def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
@@ -122,13 +123,13 @@ def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windo
         yield [(lane, at, min(at + window_bytes, num_bytes)) for lane, at in enumerate(some)]
 
 
-class _OutgoingWindows(OutgoingState):
+class _OutgoingWindows(OutgoingTensors):
     """The ranks keep their copies until the end, because the digest takes a pass of its own."""
 
-    def __init__(self, calls: Calls, state: Tensor) -> None:
+    def __init__(self, calls: Calls, state: NotedTensors) -> None:
         stream = _stream_of(calls, state)
         self._calls, self._state = calls, [state]
-        self._header, self._data_bytes = _header_of(stream), stream.starts[-1]
+        self._header, self._data_bytes = _header_of(stream, state), stream.starts[-1]
         self.num_bytes = len(self._header) + self._data_bytes
 
     def slices(self) -> Iterator[memoryview]:
@@ -149,11 +150,16 @@ class _OutgoingWindows(OutgoingState):
 
 class _OutgoingLanes:
     def __init__(
-        self, calls: Calls, carrier: IslandCarrier, state: Tensor, count: int, shards: Sequence[str]
+        self,
+        calls: Calls,
+        carrier: IslandCarrier,
+        state: NotedTensors,
+        count: int,
+        shards: Sequence[str],
     ) -> None:
         stream = _stream_of(calls, state)
         self._calls, self._carrier, self._state = calls, carrier, [state]
-        self._header = _header_of(stream)
+        self._header = _header_of(stream, state)
         self.lanes = pb.Lanes(
             key=secrets.token_bytes(16),
             count=count,
@@ -204,24 +210,24 @@ class _IncomingLanes:
         self._rounds = _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes)
         self._windows = next(self._rounds, None)
         self._unread = bytearray()
-        self._tensors = DisposableState()
-        self._state: Tensor | None = None
+        self._state: NotedTensors | None = None
 
     async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
         self._unread += data
         if self._state is None and (header := self._read(self._lanes.header_bytes)) is not None:
             try:
-                specs = safetensors_io.specs_of(header, self._lanes.data_bytes)
+                specs, notes = safetensors_io.specs_of(header, self._lanes.data_bytes)
             except ValueError as error:
                 raise not_safetensors(self.num_bytes, error) from None
-            self._state = await runtime.offload(partial(self._expect, specs, self._tensors))
+            self._state = safetensors_io.noted({}, notes)
+            await runtime.offload(partial(self._expect, specs, self._state))
         while self._state is not None and (windows := self._windows):
             if (digests := self._read(_DIGEST_BYTES * len(windows))) is None:
                 return
             received = self._calls.held.new_token()
             arguments = to_text(self._lanes), windows, digests.hex()
             await self._carrier.transfer("receive window", *arguments, value=received)
-            await runtime.offload(partial(self._write, self._state, windows, received))
+            await runtime.offload(partial(self._write, windows, received))
             self._windows = next(self._rounds, None)
 
     def _read(self, num_bytes: int) -> bytes | None:
@@ -230,11 +236,11 @@ class _IncomingLanes:
         data, self._unread = self._unread[:num_bytes], self._unread[num_bytes:]
         return bytes(data)
 
-    def _write(self, state: Tensor, windows: Windows, received: Tensor) -> None:
+    def _write(self, windows: Windows, received: Tensor) -> None:
         number = self._calls.held.number
-        self._calls.run("write window", number(state), windows, number(received))
+        self._calls.run("write window", number(self._state), windows, number(received))
 
-    def finish(self) -> DisposableState:
+    def finish(self) -> NotedTensors:
         if self._state is None or self._windows or self._unread != _END:
             raise DilocoError(Reason.TRUNCATED, "the inner state ends before its last window")
-        return self._tensors
+        return self._state

@@ -6,27 +6,21 @@ pickled.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol
 
 import torch
-from torch.optim import LBFGS, Optimizer
+from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.core.progress import note_progress
-from learner_client.model import lbfgs_state, safetensors_io
-from learner_client.model.optimizers import (
-    Slots,
-    is_partitioned,
-    layers_of,
-    parameters_of,
-    slots_of,
-)
+from learner_client.model import lbfgs_state, safetensors_io, slots
+from learner_client.model.optimizers import Slots, is_partitioned, layers_of, slots_of
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model, module_of
-from learner_client.model.state_probe import StateProbe
+from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
+from learner_client.model.slots import Forms, Stepped, kind_of
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
@@ -34,10 +28,6 @@ from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, 
 PREFIX: Final = "optimizer."
 _CHECKED_AT_ONCE: Final = 1 << 20
 """Elements per check for finiteness, whose temporaries are twice as large as its input."""
-
-
-class DisposableState(dict[str, torch.Tensor]):
-    """A state that the caller of ``restore`` does not use again, so its tensors need no copy."""
 
 
 class InnerState(Protocol):
@@ -58,17 +48,6 @@ class InnerState(Protocol):
         """
 
 
-@runtime_checkable
-class Repairable(Protocol):
-    """Optional methods of an ``InnerState``."""
-
-    def is_stateless(self) -> bool:
-        """Whether the state is empty even after training, as that of plain SGD."""
-
-    def repair(self) -> None:
-        """Resets NaN or infinite state to its initial value."""
-
-
 class OptimizerState:
     """The ``InnerState`` of ``torch.optim`` optimizers.
 
@@ -77,6 +56,8 @@ class OptimizerState:
     are not included, and a parameter that was never trained has no state. For a DTensor, the state
     is this rank's shard, and ``Island`` combines the shards. Quantized state, such as that of
     torchao's low-bit AdamW, is captured as plain values and quantized again when restored.
+
+    A restore gives the state back as it was, and never steps the optimizer.
 
     Args:
         model: provides the parameter names. Tied parameters use their first name. It may be a list
@@ -122,33 +103,34 @@ class OptimizerState:
 
         Raises:
             UsageError: ``CONFIG_INVALID`` if the optimizer keeps state that belongs to no
-                parameter, or that is neither a tensor nor a number.
+                parameter, or that only a pickle could hold.
         """
-        return self.capture_some(lambda _: True)
+        return copied(self.live())
 
-    def capture_some(self, is_wanted: Callable[[str], bool]) -> dict[str, torch.Tensor]:
-        """Like `capture`, for the parameters whose names are wanted."""
-        parameters = self._local_parameters()
-        known = {id(parameter) for _, parameter in parameters.values()}
-        for optimizer in {optimizer for optimizer, _ in parameters.values()}:
+    def live(self) -> NotedTensors:
+        """Like `capture`, without a copy. The notes have the forms, and each optimizer's keys."""
+        local = self._local_parameters()
+        known = {id(x.parameter) for x in local.values()}
+        for optimizer in {x.optimizer for x in local.values()}:
             if any(id(key) not in known for key in optimizer.state):
                 raise _unfit(
                     f"{type(optimizer).__name__} keeps state that belongs to no parameter; "
                     "inner state is moved by parameter name only"
                 )
-        return {
-            f"{PREFIX}{name}.{key}": _copied(value, f"{name}.{key}")
-            for name, held in parameters.items()
-            if is_wanted(name)
-            for key, value in _flat_slots(*held).items()
-        }
+        state, forms, keys = NotedTensors(), Forms(), dict[str, set[str]]()
+        for name, stepped in local.items():
+            tensors, own_forms = _flat(stepped)
+            state |= {f"{PREFIX}{name}.{key}": x for key, x in tensors.items()}
+            forms |= {f"{PREFIX}{name}.{key}": x for key, x in own_forms.items()}
+            keys.setdefault(type(stepped.optimizer).__name__, set()).update(map(_root, tensors))
+        return noted(state, {"keys": {k: sorted(x) for k, x in keys.items()}, "forms": forms})
 
     def restore(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``InnerState``; the optimizer's state may still be empty.
 
         Raises:
-            UsageError: ``LAYOUT_MISMATCH`` if names, keys, shapes or dtypes do not match this
-                optimizer, ``NON_FINITE`` if a value is NaN or infinite.
+            UsageError: ``LAYOUT_MISMATCH`` if it is the state of another model or optimizer,
+                ``NON_FINITE`` if a value is NaN or infinite.
         """
         self.prepare_restore(state)()
 
@@ -157,31 +139,36 @@ class OptimizerState:
         """Raises as `restore` and changes nothing. It returns the function that restores."""
         # A restarted script may not have added a parameter group yet; its state starts fresh.
         known = {plain_name(name) for name, _ in self._model.named_parameters()}
-        local = self._local_parameters()
-        given = _by_parameter(state)
-        for name in given:
-            if name not in known:
-                raise _mismatch(f"the state of {name!r} matches no parameter of this model")
+        local, notes = self._local_parameters(), notes_of(state)
+        given, forms = _by_parameter(state), _by_parameter(notes.get("forms", {}))
+        if unknown := sorted(given.keys() - known):
+            raise _mismatch(f"the state of {unknown[0]!r} matches no parameter of this model")
         # An overriding method may still use the state after calling this one.
-        may_keep = isinstance(state, DisposableState)
+        may_keep = isinstance(state, NotedTensors) and state.is_disposable
         may_keep = may_keep and type(self).restore is OptimizerState.restore
-        probe = StateProbe()
-        checked = {
-            name: _checked(name, given[name], *local[name], probe=probe, may_keep=may_keep)
-            for name in local.keys() & given
-        }
+        built: dict[str, Slots] = {}
+        writes = []
+        for name in filter(given.__contains__, local):
+            tensors, stepped = given[name], local[name]
+            check_finite({f"{key} of {name!r}": x for key, x in tensors.items()})
+            if isinstance(stepped.optimizer, LBFGS):
+                built[name] = lbfgs_state.unflatten(tensors, stepped.optimizer, copy=not may_keep)
+                continue
+            _check_fits(name, tensors, stepped, notes.get("keys"))
+            own_forms = forms.get(name, {})
+            built[name], more = slots.unflatten(tensors, own_forms, stepped, may_keep=may_keep)
+            writes += more
 
         @torch.no_grad()
         def restore() -> None:
-            for name, (optimizer, parameter) in local.items():
-                if name not in checked:
-                    optimizer.state.pop(parameter, None)
-                    continue
-                slots = checked[name]
-                if not isinstance(optimizer, LBFGS):
-                    slots = {key: _moved(given[name][key], target) for key, target in slots.items()}
-                optimizer.state[parameter] = slots
+            for target, values in writes:
+                write_values(target, values)
                 note_progress()
+            for name, (optimizer, _, parameter) in local.items():
+                if name in built:
+                    optimizer.state[parameter] = built[name]
+                else:
+                    optimizer.state.pop(parameter, None)
 
         return restore
 
@@ -195,46 +182,48 @@ class OptimizerState:
         return any(is_partitioned(x) for each in self.optimizers for x in layers_of(each))
 
     def is_stateless(self) -> bool:
-        """See ``Repairable``."""
-        asked = set()
-        for optimizer, parameter in self._local_parameters().values():
-            if optimizer not in asked and parameter.requires_grad:
-                asked.add(optimizer)
-                if isinstance(optimizer, LBFGS) or _target(optimizer, parameter, StateProbe()):
-                    return False
-        return True
+        """Whether the state is known to stay empty in training, as that of plain SGD."""
+        return all(_known_keys(x) == set() for x in self._local_parameters().values())
+
+    def is_stateful(self) -> bool:
+        """Whether training is known to create state, as with Adam."""
+        local = self._local_parameters().values()
+        return any(_known_keys(x) and x.parameter.requires_grad for x in local)
 
     @torch.no_grad()
     def repair(self) -> None:
-        """See ``Repairable``. It writes in place, since CUDA graphs may refer to the memory."""
-        probe = StateProbe()
-        for optimizer, parameter in self._local_parameters().values():
-            slots = _flat_slots(optimizer, parameter)
-            broken = [key for key, value in slots.items() if not is_finite(value)]
-            if not broken:
-                continue
-            if isinstance(optimizer, LBFGS):
+        """Sets NaN or infinite state to zero; in place, since CUDA graphs may refer to it."""
+        for stepped in self._local_parameters().values():
+            (optimizer, _, parameter), (tensors, forms) = stepped, _flat(stepped)
+            broken = {
+                k: torch.zeros((), device="cpu") for k in tensors if not is_finite(tensors[k])
+            }
+            if broken and isinstance(optimizer, LBFGS):
                 del optimizer.state[parameter]
-                continue
-            try:
-                fresh = probe.first_slots(optimizer, parameter)
-            except UsageError:
-                fresh = {}
-            # Step counts restart too, or Adam's bias correction would not fit the new moments.
-            counts = [key for key, value in fresh.items() if not getattr(value, "ndim", 0)]
-            for key in slots.keys() & {*broken, *counts}:
-                value = _as_tensor(fresh.get(key, 0.0), key)
-                optimizer.state[parameter][key] = _moved(value, slots[key])
+            elif broken:
+                if "step" in tensors:  # Otherwise Adam's bias correction would not fit the zeros.
+                    broken["step"] = torch.ones((), device="cpu")
+                for key, value in broken.items():
+                    write_values(tensors[key], value)
+                # Python numbers were copied into the tensors, so they must be taken back.
+                optimizer.state[parameter], _ = slots.unflatten(
+                    tensors, forms, stepped, may_keep=False
+                )
 
-    def _local_parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+    def _local_parameters(self) -> dict[str, Stepped]:
         """As `_parameters`, without those whose state another rank keeps."""
-        return {name: x for name, x in self._parameters().items() if not is_partitioned(x[0])}
+        return {k: x for k, x in self._parameters().items() if not is_partitioned(x.optimizer)}
 
-    def _parameters(self) -> dict[str, tuple[Optimizer, torch.Tensor]]:
+    def _parameters(self) -> dict[str, Stepped]:
         """Returns the stepped tensors by parameter name, each with its innermost optimizer."""
-        held: dict[torch.Tensor, Optimizer] = {}
+        held: dict[torch.Tensor, Stepped] = {}
         for optimizer in self.optimizers:
-            own = {p: layer for layer in layers_of(optimizer) for p in parameters_of(layer)}
+            own = {
+                parameter: Stepped(layer, group, parameter)
+                for layer in layers_of(optimizer)
+                for group in getattr(layer, "param_groups", ())
+                for parameter in group["params"]
+            }
             for parameter in own.keys() & held:
                 raise _unfit(
                     f"two optimizers train one parameter of shape {tuple(parameter.shape)}; "
@@ -245,7 +234,7 @@ class OptimizerState:
         for name, parameter in self._model.named_parameters():
             for tensor in (parameter, *adapted_copies(self.weight_copies, parameter)):
                 if tensor in held:
-                    named[plain_name(name)] = held.pop(tensor), tensor
+                    named[plain_name(name)] = held.pop(tensor)
         if held:
             raise _unfit(
                 f"the optimizer has {len(held)} parameters that the model lacks; give the model "
@@ -253,6 +242,15 @@ class OptimizerState:
                 "weight_copies=..."
             )
         return named
+
+
+def copied(tensors: Mapping[str, torch.Tensor]) -> NotedTensors:
+    """Copies tensors, or this rank's shards of them, to the CPU. It keeps their notes."""
+    result = noted({}, notes_of(tensors))
+    for name, tensor in tensors.items():
+        note_progress()
+        result[name] = plain_copy(tensor)
+    return result
 
 
 def encode_state(state: Mapping[str, torch.Tensor]) -> Payload:
@@ -279,111 +277,90 @@ def not_safetensors(num_bytes: int, error: ValueError) -> DilocoError:
     )
 
 
-def _target(optimizer: Optimizer, parameter: torch.Tensor, probe: StateProbe) -> Slots:
-    """Returns a parameter's state, or blank tensors for the state that a first step creates."""
-    return slots_of(optimizer, parameter) or probe.blank_slots(optimizer, parameter)
+def is_finite(tensor: torch.Tensor) -> bool:
+    """Whether a tensor is free of NaN and infinity. Of a DTensor, this rank's shard."""
+    if not tensor.is_floating_point():
+        return True
+    local = decoded(local_tensor(tensor))
+    is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
+    is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
+    slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
+    return all(bool(slab.isfinite().all()) for slab in slabs)
 
 
-def _flat_slots(optimizer: Optimizer, parameter: torch.Tensor) -> Slots:
-    slots = slots_of(optimizer, parameter)
-    return lbfgs_state.flatten(slots) if isinstance(optimizer, LBFGS) else slots
+def check_finite(state: Mapping[str, torch.Tensor]) -> None:
+    """Raises ``NON_FINITE`` unless all tensors are finite."""
+    for key, value in state.items():
+        note_progress()
+        if not is_finite(value):
+            raise UsageError(Reason.NON_FINITE, f"state {key} is not finite")
 
 
-def _by_parameter(state: Mapping[str, torch.Tensor]) -> dict[str, dict[str, torch.Tensor]]:
-    slots: dict[str, dict[str, torch.Tensor]] = {}
+def parameter_of(key: str) -> str:
+    """Returns the name of the parameter that a key of the state belongs to."""
+    return key.removeprefix(PREFIX).rpartition(".")[0]
+
+
+def _flat(stepped: Stepped) -> tuple[dict[str, torch.Tensor], Forms]:
+    optimizer, _, parameter = stepped
+    if isinstance(optimizer, LBFGS):
+        return slots.flatten(lbfgs_state.flatten(slots_of(optimizer, parameter)), parameter)[0], {}
+    return slots.flatten(optimizer.state.get(parameter, {}), parameter)
+
+
+def _root(key: str) -> str:
+    return key.partition(":")[0]
+
+
+def _by_parameter(state: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    found: dict[str, dict[str, Any]] = {}
     for full, value in state.items():
         name, _, key = full.removeprefix(PREFIX).rpartition(".")
         if not full.startswith(PREFIX) or not name or not key:
             raise _mismatch(f"{full!r} is not an inner state name ({PREFIX}<parameter>.<key>)")
-        slots.setdefault(name, {})[key] = value
-    return slots
+        found.setdefault(name, {})[key] = value
+    return found
 
 
-def _checked(
+def _known_keys(stepped: Stepped) -> set[str] | None:
+    """Returns the keys that Adam or SGD keep with these options, and None for other optimizers."""
+    if type(stepped.optimizer) is SGD:
+        return {"momentum_buffer"} if stepped.group["momentum"] else set()
+    if type(stepped.optimizer) in (Adam, AdamW):
+        return {"step", "exp_avg", "exp_avg_sq", *["max_exp_avg_sq"] * stepped.group["amsgrad"]}
+    return None
+
+
+def _check_fits(
     name: str,
-    slots: dict[str, torch.Tensor],
-    optimizer: Optimizer,
-    parameter: torch.Tensor,
-    *,
-    probe: StateProbe,
-    may_keep: bool,
-) -> Slots:
-    """Validates a given state and returns the slots to load it into. Changes nothing.
+    tensors: Mapping[str, torch.Tensor],
+    stepped: Stepped,
+    saved_keys: Mapping[str, list[str]] | None,
+) -> None:
+    """Refuses the state of another optimizer, on which the next step would fail.
 
-    With ``may_keep``, the given tensors themselves become the slots of a parameter without state,
-    where their device and layout fit. Existing slots stay, since CUDA graphs may refer to them.
+    Only what is known counts: the keys of Adam and SGD, the class that saved the state, or else
+    the keys that this optimizer already has.
     """
-    note_progress()
-    for key, value in slots.items():
-        if not is_finite(value):
-            raise UsageError(Reason.NON_FINITE, f"state {key} of {name!r} is not finite")
-    if isinstance(optimizer, LBFGS):
-        return lbfgs_state.unflatten(slots, optimizer, copy=not may_keep)
-    target = _target(optimizer, parameter, probe)
-    # A wrapper such as Lookahead may add its copy of the weights later, and recreates it.
-    if slots.keys() - (KNOWN_KEYS - target.keys()) != target.keys():
+    kind, known = type(stepped.optimizer).__name__, _known_keys(stepped)
+    held, _ = _flat(stepped)
+    # A wrapper such as Lookahead may add its copy of the weights later.
+    given, live = ({*map(_root, x)} - KNOWN_KEYS for x in (tensors, held))
+    if known is not None:
+        fits = given == known
+    elif saved_keys is not None:
+        classes = (x.__name__ for x in type(stepped.optimizer).__mro__)
+        fits = given == live or any(given <= set(saved_keys.get(x, ())) for x in classes)
+    else:
+        fits = given == live or not live
+    if not fits:
         raise _mismatch(
-            f"state of {name!r} has {sorted(slots)}, this optimizer keeps {sorted(target)}; every "
+            f"state of {name!r} has {sorted(given)}, which this {kind} does not keep; every "
             "learner needs the same optimizer with the same options"
         )
-    for key, slot in target.items():
-        value, wanted = slots[key], _as_tensor(slot, f"{name}.{key}")
-        if value.shape != wanted.shape or value.dtype != wanted.dtype:
-            raise _mismatch(
-                f"state {key} of {name!r} is {value.dtype} {tuple(value.shape)}, this optimizer "
-                f"keeps {wanted.dtype} {tuple(wanted.shape)}"
-            )
-    if may_keep and not slots_of(optimizer, parameter):
-        return {k: slots[k] if _can_replace(x, slots[k]) else x for k, x in target.items()}
-    return target
-
-
-def _can_replace(slot: object, value: torch.Tensor) -> bool:
-    return (
-        type(slot) is torch.Tensor
-        and (slot.device, slot.layout) == (value.device, value.layout)
-        and slot.stride() == value.stride()
-    )
-
-
-def is_finite(value: object) -> bool:
-    """Whether a tensor or number is free of NaN and infinity. Of a DTensor, this rank's shard."""
-    if isinstance(value, torch.Tensor):
-        if not value.is_floating_point():
-            return True
-        local = decoded(local_tensor(value))
-        is_flat = local.is_cpu and local.layout == torch.strided and local.is_contiguous()
-        is_split = is_flat and local.numel() > _CHECKED_AT_ONCE
-        slabs = local.view(-1).split(_CHECKED_AT_ONCE) if is_split else [local]  # type: ignore[no-untyped-call]
-        return all(bool(slab.isfinite().all()) for slab in slabs)
-    return not isinstance(value, float) or math.isfinite(value)
-
-
-def _moved(value: torch.Tensor, target: object) -> object:
-    """Copies ``value`` into a tensor ``target``, or returns it as a Python number."""
-    if isinstance(target, torch.Tensor):
-        if target is not value:
-            write_values(target, value)
-        return target
-    return value.item()
-
-
-def _copied(value: object, name: str) -> torch.Tensor:
-    note_progress()
-    return plain_copy(_as_tensor(value, name))
-
-
-def _as_tensor(value: object, name: str) -> torch.Tensor:
-    if isinstance(value, torch.Tensor):
-        return local_tensor(value)
-    if isinstance(value, bool | int):
-        return torch.tensor(value, device="cpu")
-    if isinstance(value, float):
-        return torch.tensor(value, dtype=torch.float64, device="cpu")
-    raise _unfit(
-        f"the optimizer keeps a {type(value).__name__} as {name}; only tensors and numbers can be "
-        "moved"
-    )
+    for key in (known or set()) - {"step"}:
+        if (theirs := kind_of(tensors[key])) != (ours := kind_of(held.get(key, stepped.parameter))):
+            raise _mismatch(f"state {key} of {name!r} is {theirs}, this optimizer keeps {ours}")
 
 
 def _mismatch(message: str) -> UsageError:

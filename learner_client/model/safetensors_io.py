@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from math import prod
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -32,7 +32,42 @@ _PLAIN_DTYPE: Final = re.compile(r"torch\.(bool|complex64|(u?int|b?float)(8|16|3
 Spec = tuple[str, Sequence[int], torch.dtype]
 """A tensor's name, shape and dtype."""
 
-Allocate = Callable[[Sequence[Spec], dict[str, torch.Tensor]], Iterator[npt.NDArray[np.uint8]]]
+
+class NotedTensors(dict[str, torch.Tensor]):
+    """Tensors by name, with notes that travel in the metadata, where earlier releases ignore them.
+
+    Attributes:
+        notes: a JSON object.
+        is_disposable: whether the holder does not use the tensors again, so they need no copy.
+    """
+
+    notes: Mapping[str, Any] = {}
+    is_disposable = False
+
+
+def notes_of(tensors: Mapping[str, torch.Tensor]) -> Mapping[str, Any]:
+    """Returns the notes of `NotedTensors`, and none for another mapping."""
+    return tensors.notes if isinstance(tensors, NotedTensors) else {}
+
+
+def noted(tensors: Mapping[str, torch.Tensor], notes: Mapping[str, Any]) -> NotedTensors:
+    """Returns the same tensors with these notes."""
+    result = NotedTensors(tensors)
+    result.notes = notes
+    return result
+
+
+def metadata_for(notes: Mapping[str, Any]) -> dict[str, str]:
+    """Returns the metadata that carries notes."""
+    return {"notes": json.dumps(notes, separators=(",", ":"))} if notes else {}
+
+
+def notes_in(metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Undoes `metadata_for`."""
+    return dict(json.loads(metadata.get("notes", "{}")))
+
+
+Allocate = Callable[[Sequence[Spec], NotedTensors], Iterator[npt.NDArray[np.uint8]]]
 """Yields the buffers for the data of tensors, each once the last is full, and fills the dict."""
 
 
@@ -84,23 +119,34 @@ def header_of(specs: Sequence[Spec], metadata: Mapping[str, str]) -> bytes:
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
-def specs_of(header: bytes, data_bytes: int) -> list[Spec]:
-    """Undoes `header_of` for an untrusted header that ``data_bytes`` follow.
+def specs_of(header: bytes, data_bytes: int) -> tuple[list[Spec], dict[str, Any]]:
+    """Returns the tensors and notes of an untrusted header that ``data_bytes`` follow.
 
     Raises:
         ValueError: the header is invalid.
     """
     try:
-        return _read_header(header[_LENGTH_BYTES:], data_bytes)
+        entries = dict(json.loads(header[_LENGTH_BYTES:]).items())
+        notes = notes_in(entries.pop("__metadata__", None) or {})
+        return _read_header(entries, data_bytes), notes
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"its header is invalid ({type(error).__name__})") from None
 
 
+def entry_of(name: str, look_up: Callable[[], torch.Tensor]) -> Entry:
+    """Returns an entry that does not keep its CPU tensor alive."""
+    return Entry(name, tuple(look_up().shape), look_up().dtype, lambda: look_up().contiguous())
+
+
+def entries_of(tensors: Mapping[str, torch.Tensor]) -> list[Entry]:
+    """Returns the entries of CPU tensors."""
+    return [Entry(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
+
+
 def iter_slices(
-    tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str], max_bytes: int
+    entries: Sequence[Entry], metadata: Mapping[str, str], max_bytes: int
 ) -> Iterator[memoryview]:
-    """Yields the safetensors file of CPU tensors as views of them, each at most ``max_bytes``."""
-    entries = [Entry(name, tuple(x.shape), x.dtype, x.contiguous) for name, x in tensors.items()]
+    """Yields a safetensors file as views of its tensors, each at most ``max_bytes``."""
     for part in iter_file(entries, metadata):
         view = memoryview(part)
         for start in range(0, len(view), max_bytes):
@@ -109,11 +155,11 @@ def iter_slices(
 
 def encode(tensors: Mapping[str, torch.Tensor]) -> memoryview:
     """Returns CPU tensors as one safetensors payload."""
-    slices = iter_slices(tensors, {}, sys.maxsize)
+    slices = iter_slices(entries_of(tensors), metadata_for(notes_of(tensors)), sys.maxsize)
     return np.concatenate([np.frombuffer(x, np.uint8) for x in slices]).data
 
 
-def decode(payload: Payload) -> dict[str, torch.Tensor]:
+def decode(payload: Payload) -> NotedTensors:
     """Returns new tensors.
 
     Raises:
@@ -135,7 +181,7 @@ class Reader:
     """
 
     def __init__(self, num_bytes: int, allocate: Allocate | None = None) -> None:
-        self._tensors: dict[str, torch.Tensor] = {}
+        self._tensors = NotedTensors()
         # The generator does not refer to this object, so dropping it frees the tensors at once.
         self._buffers = _buffers_to_fill(num_bytes, self._tensors, allocate or _allocate)
         self._unfilled = np.empty(0, np.uint8)
@@ -154,7 +200,7 @@ class Reader:
             self._unfilled[:size] = rest[:size]
             self._unfilled, rest = self._unfilled[size:], rest[size:]
 
-    def finish(self) -> dict[str, torch.Tensor]:
+    def finish(self) -> NotedTensors:
         """Returns the tensors by name.
 
         Raises:
@@ -174,7 +220,7 @@ class Reader:
 
 
 def _buffers_to_fill(
-    num_bytes: int, tensors: dict[str, torch.Tensor], allocate: Allocate
+    num_bytes: int, tensors: NotedTensors, allocate: Allocate
 ) -> Iterator[npt.NDArray[np.uint8]]:
     """Yields the buffers for a payload in order. Each must be full before the next is taken."""
     yield (length := np.empty(_LENGTH_BYTES, np.uint8))
@@ -183,7 +229,8 @@ def _buffers_to_fill(
         raise ValueError(f"its header claims {header_bytes} bytes")
     yield (header := np.empty(header_bytes, np.uint8))
     start = length.tobytes() + header.tobytes()
-    yield from allocate(specs_of(start, num_bytes - len(start)), tensors)
+    specs, tensors.notes = specs_of(start, num_bytes - len(start))
+    yield from allocate(specs, tensors)
 
 
 def _allocate(
@@ -198,9 +245,8 @@ def _allocate(
             yield tensor.view(-1).view(torch.uint8).numpy()
 
 
-def _read_header(text: bytes, data_bytes: int) -> list[Spec]:
+def _read_header(header: Mapping[str, Any], data_bytes: int) -> list[Spec]:
     """Returns name, shape and dtype in stored order. The tensors must tile the data exactly."""
-    header = {k: v for k, v in json.loads(text).items() if k != "__metadata__"}
     specs: list[Spec] = []
     position = 0
     for name, entry in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):

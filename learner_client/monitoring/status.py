@@ -31,6 +31,9 @@ class LearnerStatus:
         bytes_up: payload bytes of pushes.
         bytes_down: payload bytes of updates.
         versions: the applied version of each fragment, by index.
+        state_source: where the optimizer state came from: ``snapshot``, ``checkpoint``, ``peer``,
+            ``script`` or ``fresh``. Empty before the join.
+        state_reason: why that source was the best.
     """
 
     state: State
@@ -48,6 +51,8 @@ class LearnerStatus:
     bytes_up: int
     bytes_down: int
     versions: Mapping[int, Version] = field(default_factory=dict)
+    state_source: str = ""
+    state_reason: str = ""
 
 
 def status_of(exchange: Exchange, address: str) -> LearnerStatus:
@@ -74,6 +79,8 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
         bytes_up=counts.bytes_up,
         bytes_down=counts.bytes_down,
         versions={} if grant is None else exchange.core.versions,
+        state_source="" if exchange.source is None else exchange.source.source.kind,
+        state_reason=str(exchange.source or ""),
     )
 
 

@@ -24,6 +24,7 @@ from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullReq
 from learner_client.core.pending import PendingUpdates
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
+from learner_client.core.sources import Choice
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
@@ -81,6 +82,8 @@ class Exchange:
         """The local step of the newest copy that the synchronizer refused as not finite."""
         self.fresh_at = 0
         """The global step at which the inner state was last fresh, here or in its donors."""
+        self.source: Choice | None = None
+        """Where the inner state came from, and why."""
         self._is_void = False
         self.data = LeasedData(
             is_over=self._is_over,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from typing import Final
@@ -15,8 +14,6 @@ from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.parameters import CapturesAhead, Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
-
-_LOG = logging.getLogger("learner_client")
 
 _POLL_S: Final = 0.02
 """An update ends a wait at once. Other changes of state are noticed at this interval."""
@@ -176,16 +173,10 @@ class Boundary:
 
     def _record(self, cut: SnapshotCut, capture: Callable[[], TrainingState]) -> bool:
         self._cut = cut
-        state: TrainingState | None = None
         try:
-            state = capture()
-        except Exception:
-            # A failed snapshot must not stop training.
-            _LOG.exception("%s: could not capture snapshot %s", self._learner_id, cut.name)
+            return self._exchange.snapshots.capture(self._learner_id, cut.name, capture)
         finally:
             self._cut = None
-        self._exchange.snapshots.captured(cut.name, state)
-        return state is not None
 
     def _layout(self) -> Layout:
         assert self._exchange.layout is not None, "joined"

@@ -12,7 +12,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.inner_state import InnerState, OptimizerState
+from learner_client.checkpoint.stateful import apply_rates
+from learner_client.model.inner_state import OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.parameters import Parameters
 from learner_client.model.weight_copies import WeightCopiesAdapter
@@ -105,7 +106,7 @@ class StepHooks:
 
 
 def optimizer_options(
-    inner_state: InnerState | None, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
+    inner_state: object, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
 ) -> dict[str, Any]:
     """Returns the arguments with which ``ModuleParameters`` finds the optimizers' weight copies."""
     for state in (hooks.inner_state, inner_state):
@@ -126,6 +127,8 @@ class GlobalSchedule:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
         self._schedulers = [each for each in given if each is not None]
         self._left_at: list[int] | None = None
+        self._global_step = 0
+        self._first_states: list[tuple[LRScheduler, dict[str, Any]]] = []
         for each in self._schedulers:
             if isinstance(each, ReduceLROnPlateau) or not hasattr(each, "last_epoch"):
                 raise UsageError(
@@ -135,7 +138,7 @@ class GlobalSchedule:
                 )
 
     def follow(self, global_step: int) -> None:
-        """Advances the schedulers to a global step. A scheduler that is ahead stays where it is.
+        """Moves the schedulers to a global step, but never before their position at the join.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if other code has stepped a scheduler.
@@ -147,6 +150,14 @@ class GlobalSchedule:
                 "the Learner steps the scheduler, once per global step; take scheduler.step() out "
                 "of the loop"
             )
+        if self._left_at is None:
+            own = (x for x in self._schedulers if isinstance(x, LRScheduler))
+            self._first_states = [(x, x.state_dict()) for x in own]
+        if global_step < self._global_step:  # The run was restored from a snapshot.
+            for scheduler, state in self._first_states:
+                scheduler.load_state_dict(dict(state))
+                apply_rates(scheduler)
+        self._global_step = global_step
         # One step at a time: most schedulers compute a rate from the one before.
         for step in range(min(self._positions()), global_step):
             for scheduler in self._schedulers:

@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.wire import (
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.restorer import RunFacts
+from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.saved_state import SavedState
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin

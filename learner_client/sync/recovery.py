@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Final
 
@@ -18,12 +18,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to, inner_state_limit, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client.core.origin import Fallback
+from learner_client.checkpoint.registry import Registry
 from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
-from learner_client.model.inner_state import DisposableState, InnerState, Repairable
+from learner_client.core.sources import CHECKPOINTS, Choice, Offer, Source
+from learner_client.model.safetensors_io import NotedTensors
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
-from learner_client.sync.state_transfer import DividedState, Incoming, IncomingState
 from learner_client.sync.watcher import Watcher
 
 _LOG = logging.getLogger("learner_client")
@@ -49,25 +49,25 @@ class Recoverer:
 
     Args:
         link: the learner's connection and shared state.
-        inner_state: receives the state.
+        registry: receives the state.
         watcher: holds the published copies.
-        fallback: describes the checkpoint that is already restored, if any.
+        rank: ranks a peer's offer against the state that the learner has.
 
     Attributes:
-        has_recovered: whether a peer's state was restored.
+        choice: the result of that, unless the peer won and then gave no state.
+        mismatch: the last error, if a peer's state did not fit.
     """
 
     def __init__(
         self,
         link: LearnerLink,
-        inner_state: InnerState,
+        registry: Registry,
         watcher: Watcher,
-        fallback: Fallback | None,
+        rank: Callable[[Offer], Choice],
     ) -> None:
-        self.has_recovered = False
-        self._fallback = fallback
-        self._link = link
-        self._inner_state = inner_state
+        self.choice: Choice | None = None
+        self.mismatch: DilocoError | None = None
+        self._link, self._registry, self._rank = link, registry, rank
         self._watcher = watcher
         self._held = asyncio.Event()
         self._is_over = False
@@ -91,24 +91,31 @@ class Recoverer:
         failure = None
         if not grant.seed:  # The seeding learner is the first, so it has no peer.
             await self._held.wait()
-            if self._fallback is None or not self._fallback.is_current(self._watcher.versions):
+            if self._wins(Offer(Source.PEER)):
                 failure = await self._recover(grant)
         if self._writing is not None:  # Training must not start while the model is being written.
             await asyncio.gather(self._writing, return_exceptions=True)
         self._is_over = True
-        learner_id = self._link.identity.learner_id
-        if failure is not None and self._fallback is not None:
-            _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
-        elif failure is not None:
-            had_peer = self._num_attempts > 1 or "donor" in failure.details
-            _LOG.log(
-                logging.WARNING if had_peer or failure.reason not in _NOT_RETRIED else logging.INFO,
-                "%s: starting with only the published parameters: %s",
-                learner_id,
-                failure,
-            )
+        if failure is not None:
+            self._report(failure)
         if self._held.is_set():
             self._link.exchange.all_held()
+
+    def _wins(self, peer: Offer) -> bool:
+        choice = self._rank(peer)
+        self.choice = None if choice.source is Source.PEER else choice
+        return self.choice is None
+
+    def _report(self, failure: DilocoError) -> None:
+        learner_id = self._link.identity.learner_id
+        if failure.reason is Reason.LAYOUT_MISMATCH:
+            self.mismatch = failure
+        if self._rank(Offer(Source.FRESH)).source in CHECKPOINTS:
+            _LOG.info("%s: keeping the checkpoint's inner state: %s", learner_id, failure)
+            return
+        had_peer = self._num_attempts > 1 or "donor" in failure.details
+        level = logging.WARNING if had_peer or failure.reason not in _NOT_RETRIED else logging.INFO
+        _LOG.log(level, "%s: starting with only the published parameters: %s", learner_id, failure)
 
     async def _recover(self, grant: Grant) -> DilocoError | None:
         """Returns None once the state is restored, or the last error if recovery failed."""
@@ -145,8 +152,9 @@ class Recoverer:
             DilocoError: the attempt failed, and nothing was restored.
         """
         header, state, num_bytes = await self._receive(grant)
+        choice = self._rank(Offer(Source.PEER))
         await self._restore(state)
-        self.has_recovered = True
+        self.choice = choice
         self._link.exchange.fresh_at = header.clock.fresh_at
         self._link.exchange.trace.recovered(header)
         _LOG.info(
@@ -173,19 +181,12 @@ class Recoverer:
                 )
                 link.exchange.join_progress.advance()
 
-    async def _restore(self, state: DisposableState) -> None:
+    async def _restore(self, state: NotedTensors) -> None:
         """Restores a peer's state. Every failure is raised as a ``DilocoError``."""
-        inner = self._inner_state
 
         def restore() -> None:
-            if not state and not (isinstance(inner, Repairable) and inner.is_stateless()):
-                raise DilocoError(
-                    Reason.LAYOUT_MISMATCH,
-                    "the donor has trained but sent an empty optimizer state; its optimizer keeps "
-                    "the state where the library cannot see it, so pass an inner_state of your own",
-                )
             with self._link.exchange.join_progress.tracking():
-                inner.restore(state)
+                self._registry.take(state)
 
         writing, self._writing = self._writing, None
         assert writing is not None, "a header has arrived"
@@ -203,7 +204,7 @@ class Recoverer:
 
     async def _receive(
         self, grant: Grant
-    ) -> tuple[synchronizer_pb2.RecoverHeader, DisposableState, int]:
+    ) -> tuple[synchronizer_pb2.RecoverHeader, NotedTensors, int]:
         """Returns the donor's header, its state, which is verified by digest, and the bytes.
 
         Raises:
@@ -231,7 +232,7 @@ class Recoverer:
                 if kind == "header":
                     header = response.header
                     self._check_donor(header)
-                    incoming = self._incoming(header, inner_state_limit(layout))
+                    incoming = self._registry.incoming(header, inner_state_limit(layout))
                     self._writing = asyncio.ensure_future(self._write_published(self._writing))
                 elif incoming is None:
                     raise malformed("inner state came without a header")
@@ -245,15 +246,10 @@ class Recoverer:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, await link.runtime.offload(incoming.finish), incoming.num_bytes
 
-    def _incoming(self, header: synchronizer_pb2.RecoverHeader, max_bytes: int) -> Incoming:
-        if isinstance(self._inner_state, DividedState):
-            return self._inner_state.incoming(header, max_bytes)
-        return IncomingState(header.encoding, max_bytes)
-
     def _check_donor(self, header: synchronizer_pb2.RecoverHeader) -> None:
         """Raises ``NO_DONOR`` if the checkpoint's state is better than the one on offer."""
         fresh_at, now = header.clock.fresh_at, max(header.clock.known_global_steps, default=0)
-        if self._fallback and self._fallback.is_better_than(fresh_at=fresh_at, global_step=now):
+        if not self._wins(Offer(Source.PEER, num_global_steps=now - fresh_at)):
             raise DilocoError(
                 Reason.NO_DONOR, f"that of {header.donor_id} was fresh at global step {fresh_at}"
             )
@@ -271,7 +267,7 @@ class Recoverer:
             clock=clock,
             accepts_waiting=True,
         )
-        if isinstance(self._inner_state, DividedState) and self._num_attempts == 1:
-            hello.max_lanes = self._inner_state.max_lanes
+        if self._num_attempts == 1:
+            hello.max_lanes = self._registry.max_lanes
         self._offers_lanes = hello.max_lanes > 0
         yield synchronizer_pb2.RecoverRequest(hello=hello)

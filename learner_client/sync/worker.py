@@ -31,12 +31,11 @@ from learner_client.state.grants import Grant
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import caller_of
-from learner_client.sync.checkpointer import Checkpointer
-from learner_client.sync.inner_work import InnerWork
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.pusher import Pusher
 from learner_client.sync.routes import Routes
+from learner_client.sync.state_manager import StateManager
 from learner_client.sync.watcher import Watcher
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.runtime import Runtime
@@ -59,8 +58,7 @@ class Worker:
         identity: the learner's identity.
         search: finds the leader.
         runtime: clock, random generator and threading.
-        checkpointer: has the state to resume from, or finds it.
-        inner: recovers inner state from peers and donates it to them.
+        states: restores the training state, and donates it to peers.
         buffers: shares the model's persistent buffers; none are shared without it.
     """
 
@@ -72,8 +70,7 @@ class Worker:
         identity: Identity,
         search: LeaderSearch,
         runtime: Runtime | None = None,
-        checkpointer: Checkpointer,
-        inner: InnerWork,
+        states: StateManager,
         buffers: BufferSync | None = None,
     ) -> None:
         self._exchange = exchange
@@ -81,8 +78,7 @@ class Worker:
         self._identity = identity
         self._search = search
         self._runtime = runtime or Runtime()
-        self._checkpointer = checkpointer
-        self._inner = inner
+        self._states = states
         self._buffers = buffers or BufferSync(identity.learner_id, None, exchange)
         self._backoff = Backoff()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -185,7 +181,7 @@ class Worker:
     async def _serve(self, link: LearnerLink) -> None:
         """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
         try:
-            if self._checkpointer.is_active:
+            if self._states.has_files:
                 await self._restore(link)
             await self._stay_connected(link)
         except DilocoError as error:
@@ -205,7 +201,7 @@ class Worker:
                 facts = await fetch_facts(link.transport)
                 now = self._runtime.clock()
                 began = now if began is None else began
-                restore = partial(self._checkpointer.restore, facts, waited_s=now - began)
+                restore = partial(self._states.restore, facts, waited_s=now - began)
                 return await self._runtime.offload(restore)
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
@@ -224,12 +220,12 @@ class Worker:
         only when the synchronizer requires it, so it cannot take its id back from a process that
         fenced it. If the leader has changed, it switches to the new one first.
         """
-        saved = self._checkpointer.saved
+        saved = self._states.saved
         watcher = Watcher(link, {} if saved is None else saved.copies)
         pusher = Pusher(link, self._fail_session, self._notify)
         search, admission = self._search, Admission(link, self._search, saved)
         search.relay = admission.relay
-        self._inner.begin(link, watcher)
+        self._states.connect(link, watcher)
         grant = None
         leaser = Leaser(link)
         self._exchange.data.on_want = lambda: self._call_soon(leaser.wanted.set)
@@ -253,7 +249,7 @@ class Worker:
                         self._exchange.lost(error)
                     await self._pause()
         finally:
-            await self._inner.aclose()
+            await self._states.disconnect()
             await pusher.aclose()
             await link.carrier.aclose()
 
@@ -273,7 +269,7 @@ class Worker:
         streams = (
             self._until_lost(self._report(link, grant, pusher)),
             self._until_lost(watcher.run(grant)),
-            self._until_lost(self._inner.recover(grant)),
+            self._until_lost(self._states.recover(grant)),
             self._until_lost(_wait_for(self._session_failure)),
             self._until_lost(
                 self._search.keep_watch(
@@ -365,7 +361,7 @@ class Worker:
         elif kind == "traced":
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
-            self._inner.on_donate(response.donate, grant)
+            self._states.on_donate(response.donate, grant)
         elif kind == "not_leading":
             self._search.observe(response.not_leading.claim, response.not_leading.addresses)
             raise DilocoError(

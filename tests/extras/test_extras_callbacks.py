@@ -20,7 +20,7 @@ from learner_client import Learner, OptimizerState, UsageError
 from learner_client import learner as learner_module
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
-from learner_client.sync.inner_work import InnerWork
+from learner_client.sync.state_manager import StateOptions
 from tests.extras.running import assert_same, python, until
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
@@ -302,8 +302,8 @@ def test_recover_comes_from_the_argument_then_the_variable_then_is_peer(
     modes = []
     monkeypatch.setattr(
         learner_module,
-        "InnerWork",
-        lambda state, mode: modes.append(mode) or InnerWork(state, mode),
+        "StateOptions",
+        lambda **given: modes.append(given["recover"]) or StateOptions(**given),
     )
     diloco = local(lightning, 1, **options)
     pl_trainer(diloco).fit(Module(diloco))

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from learner_client import TrainingState, load_training_state
-from learner_client.checkpoint.periodic import Checkpoints
+from learner_client.checkpoint.periodic import PeriodicWriter
 
 
 class Loop:
@@ -19,7 +19,7 @@ class Loop:
     def __init__(self, path) -> None:
         self.path, self.now, self.copy_s, self.moment = path, 0.0, 0.0, 1.0
         self.captured, self.warnings = [], []
-        self.checkpoints = Checkpoints(
+        self.checkpoints = PeriodicWriter(
             path, self.capture, every_s=10.0, warn=self.warnings.append, clock=lambda: self.now
         )
 

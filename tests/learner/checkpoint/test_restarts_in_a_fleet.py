@@ -160,7 +160,7 @@ async def test_a_start_waits_for_unreachable_storage_but_not_for_ever(
         download(*arguments)
 
     monkeypatch.setattr(objects, "download", flaky)
-    monkeypatch.setattr("learner_client.sync.checkpointer._OUTAGE_S", patience_s)
+    monkeypatch.setattr("learner_client.sync.state_manager._OUTAGE_S", patience_s)
     async with serving(settings=SETTINGS) as fleet:
         await trained(fleet, tmp_path, checkpoints=url)
         async with Script(fleet, tmp_path, checkpoints=url) as again:

@@ -9,12 +9,8 @@ from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from learner_client.model.inner_state import (
-    DisposableState,
-    OptimizerState,
-    decode_state,
-    encode_state,
-)
+from learner_client import TrainingState, load_training_state, save_training_state
+from learner_client.model.inner_state import OptimizerState, decode_state, encode_state
 
 
 class Model(nn.Module):
@@ -101,7 +97,8 @@ def test_fresh_optimizer_keeps_the_given_tensors_only_if_they_are_disposable(kin
     model, optimizer, state = build(kind, 1)
     model.load_state_dict(donor.state_dict())
     given = donor_state.capture()
-    state.restore(DisposableState(given) if is_disposable else given)
+    given.is_disposable = is_disposable
+    state.restore(given)
     addresses = {x.data_ptr() for x in given.values()}
     kept = [x for slots in optimizer.state.values() for x in slots.values() if torch.is_tensor(x)]
     # State in another memory format is copied, and so is the state that Adagrad starts with.
@@ -112,18 +109,6 @@ def test_fresh_optimizer_keeps_the_given_tensors_only_if_they_are_disposable(kin
     train(donor, donor_optimizer, 2, 4)
     train(model, optimizer, 2, 4)
     assert same(state.capture(), donor_state.capture())
-
-
-def test_restoring_steps_no_stand_in_of_the_size_of_a_parameter(monkeypatch):
-    donor, donor_optimizer, donor_state = build("adamw")
-    train(donor, donor_optimizer, 0, 1)
-    _, _, state = build("adamw")
-    sizes, zeros_like = [], torch.zeros_like
-    monkeypatch.setattr(
-        torch, "zeros_like", lambda x, **how: sizes.append(x.numel()) or zeros_like(x, **how)
-    )
-    state.restore(donor_state.capture())
-    assert max(sizes) == 4
 
 
 def test_a_capture_names_every_trained_parameter_once_and_shares_no_memory():
@@ -150,7 +135,7 @@ def test_restoring_keeps_the_local_hyperparameters():
     assert optimizer.param_groups[0]["lr"] == 0.125
 
 
-def test_finding_the_first_slots_steps_nothing_of_the_user():
+def test_restoring_steps_nothing_of_the_user():
     donor, donor_optimizer, donor_state = build("adamw")
     train(donor, donor_optimizer, 0, 2)
     model, optimizer, state = build("adamw")
@@ -233,11 +218,11 @@ def test_an_optimizer_of_another_model_is_refused():
         OptimizerState(model, optimizer)
 
 
-def test_non_tensor_state_is_named_in_the_error():
+def test_state_that_only_a_pickle_could_hold_is_named_in_the_error():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
-    optimizer.state[model.weight]["history"] = [torch.zeros(1)]
-    with pytest.raises(UsageError, match="keeps a list"):
+    optimizer.state[model.weight]["history"] = [{1}]
+    with pytest.raises(UsageError, match="keeps a set as history:0"):
         OptimizerState(model, optimizer).capture()
 
 
@@ -270,34 +255,53 @@ def test_payloads_are_interchangeable_with_those_of_the_safetensors_library():
     torch.testing.assert_close(decode_state(safetensors.torch.save(state)), state)
 
 
-class OwnAdamW(torch.optim.AdamW):
-    """Not one of PyTorch's optimizers, so a stand-in of full size is stepped for each parameter."""
+class Unsteppable(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    def step(self):
+        raise AssertionError("a restore must not step the optimizer")
 
 
-@pytest.mark.parametrize("kind", [torch.optim.AdamW, OwnAdamW])
-@pytest.mark.parametrize("num_groups", [1, 200])
-def test_restoring_takes_work_in_proportion_to_the_tensors(kind, num_groups, monkeypatch):
-    num_tensors, visited = 200, []
+def unusual_slots():
+    return {
+        "stack": torch.arange(12.0).view(3, 2, 2).bfloat16(),
+        "count": 3,
+        "counter": torch.tensor(4),
+        "scale": 0.1,
+        "precise": torch.tensor(0.1, dtype=torch.float64),
+        "flag": True,
+        "factors": [torch.eye(2), None, (torch.ones(1), "left")],
+        "by axis": {0: torch.ones(2), "rest": []},
+        "a:b": 1,
+        "unset": None,
+    }
 
-    def fresh():
-        model = nn.ParameterList(torch.ones(3) for _ in range(num_tensors))
-        groups = [{"params": list(model)[i::num_groups]} for i in range(num_groups)]
-        return model, kind(groups)
 
-    model, optimizer = fresh()
-    sum(x.sum() for x in model).backward()
-    optimizer.step()
-    state = OptimizerState(model, optimizer).capture()
-    set_state = torch.optim.AdamW.__setstate__
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("through_file", [False, True])
+def test_state_of_any_form_returns_as_it_was_without_a_step(dtype, through_file, tmp_path):
+    model = nn.Linear(2, 2).to(dtype)
+    donor, taker = Unsteppable(model.parameters()), Unsteppable(model.parameters())
+    donor.state[model.weight] = unusual_slots()
+    state = OptimizerState(model, donor).capture()
+    if through_file:
+        saved = TrainingState(model={}, inner=state, learner={}, rng={}, data={})
+        save_training_state(tmp_path / "file", saved)
+        state = load_training_state(tmp_path / "file").inner
+    OptimizerState(model, taker).restore(decode_state(encode_state(state)))
+    assert list(taker.state) == [model.weight]
+    assert repr(sorted(taker.state[model.weight].items())) == repr(sorted(unusual_slots().items()))
 
-    def counting(self, given):
-        visited.extend(x for group in given["param_groups"] for x in group["params"])
-        set_state(self, given)
 
-    monkeypatch.setattr(torch.optim.AdamW, "__setstate__", counting)
-    model, optimizer = fresh()
-    OptimizerState(model, optimizer).restore(state)
-    assert 0 < len(visited) <= 2 * num_tensors
-    steps = [slots["step"] for slots in optimizer.state.values()]
-    assert len({x.data_ptr() for x in steps}) == num_tensors
-    assert steps == [1] * num_tensors
+def test_the_state_of_another_class_is_refused_and_that_of_a_base_class_is_taken():
+    class OwnAdamW(torch.optim.AdamW):
+        pass
+
+    model, optimizer, state = build("adamw")
+    train(model, optimizer, 0, 1)
+    with pytest.raises(UsageError, match="same optimizer"):
+        OptimizerState(model, Unsteppable(model.parameters())).restore(state.capture())
+    derived = OptimizerState(model, OwnAdamW(model.parameters()))
+    derived.restore(state.capture())
+    assert same(derived.capture(), state.capture())

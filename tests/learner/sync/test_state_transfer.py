@@ -15,8 +15,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import types_pb2
+from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
-from learner_client.sync.state_transfer import IncomingState, OutgoingState
 from learner_client.transport.runtime import Runtime
 
 STATE = {
@@ -32,7 +32,7 @@ PAYLOAD = safetensors.torch.save(STATE, {"from": "the library"})
 def incoming(payload, digest=None, max_bytes=1 << 30):
     digest = digest or hashlib.sha256(payload).digest()
     encoding = types_pb2.Encoding(codec="safetensors", payload_bytes=len(payload), digest=digest)
-    return IncomingState(encoding, max_bytes)
+    return IncomingTensors(encoding, max_bytes)
 
 
 def receive(state, payload, size=7):
@@ -49,7 +49,7 @@ def reason_of(work):
 
 def test_sent_chunks_are_a_safetensors_file_with_the_announced_digest():
     state = STATE | {"large": torch.rand(CHUNK_BYTES // 2 + 1), "turned": STATE["matrix"].T}
-    outgoing = OutgoingState(state)
+    outgoing = OutgoingTensors(state)
     encoding = asyncio.run(outgoing.describe(Runtime(), ProgressMeter()))
     chunks = list(outgoing.take_chunks())
     assert all(0 < len(x) <= CHUNK_BYTES for x in chunks)
@@ -62,7 +62,7 @@ def test_sent_chunks_are_a_safetensors_file_with_the_announced_digest():
 def test_each_tensor_is_sent_from_its_own_memory_and_then_released():
     state = {name: torch.zeros(CHUNK_BYTES // 4) for name in "abcd"}
     storages = [StorageWeakRef(x.untyped_storage()) for x in state.values()]
-    outgoing = OutgoingState(state)
+    outgoing = OutgoingTensors(state)
     state.clear()
     held = [sum(not x.expired() for x in storages) for _ in outgoing.take_chunks()]
     assert held == [4, 4, 3, 2, 1]

@@ -62,6 +62,8 @@ def is_forkable(command: Sequence[str], environment: Mapping[str, str], director
     """
     if not _is_this_python(command[0], environment) or not _starts_plainly(environment):
         return False
+    if environment.get("RANK", "0") != "0" and "PYTHONHASHSEED" not in environment:
+        return False  # Ranks with one hash seed would hide a collective in the order of a set.
     program = parse(command)
     if program is None or not os.path.isdir(directory):
         return False

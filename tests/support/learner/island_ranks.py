@@ -6,7 +6,6 @@ import gc
 import importlib
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -23,18 +22,22 @@ _groups = []
 
 
 class Job:
-    """Ranks are forked from one process that has imported torch: that takes the time."""
+    """Each rank has its own hash seed, as under torchrun, so they order their sets differently."""
 
     def __init__(self, module: str, folder: Path) -> None:
         ours, theirs = zip(*(socket.socketpair() for _ in range(WORLD_SIZE)), strict=True)
-        numbers = [x.fileno() for x in theirs]
-        env = {"PYTHONPATH": os.pathsep.join(sys.path), "GLOO_SOCKET_IFNAME": "lo"}
-        self._process = subprocess.Popen(
-            [sys.executable, __file__, module, str(folder / "store"), *map(str, numbers)],
-            pass_fds=numbers,
-            env=os.environ | env | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""},
-            start_new_session=True,
-        )
+        env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "GLOO_SOCKET_IFNAME": "lo"}
+        env |= {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+        command = sys.executable, __file__, module, str(folder / "store")
+        self._processes = [
+            subprocess.Popen(
+                [*command, str(rank), str(end.fileno())],
+                pass_fds=[end.fileno()],
+                env=env | {"PYTHONHASHSEED": str(1 + rank)},
+                start_new_session=True,
+            )
+            for rank, end in enumerate(theirs)
+        ]
         for end in ours:
             end.settimeout(240)
         self._lines = [x.makefile("rw") for x in ours]
@@ -54,8 +57,9 @@ class Job:
         return results
 
     def close(self) -> None:
-        os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
+        for process in self._processes:
+            process.kill()
+            process.wait()
         for line in self._lines:
             line.close()
 
@@ -91,14 +95,6 @@ def serve(module, store: str, rank: int, number: int) -> None:
 
 
 if __name__ == "__main__":
-    importlib.import_module("torch._dynamo")  # or every rank does, for its first optimizer
     imported = importlib.import_module(sys.argv[1])
     gc.freeze()
-    for index, descriptor in enumerate(map(int, sys.argv[3:])):
-        if os.fork() == 0:
-            for later in sys.argv[4 + index :]:
-                os.close(int(later))
-            serve(imported, sys.argv[2], index, descriptor)
-        os.close(descriptor)
-    for _ in range(WORLD_SIZE):
-        os.wait()
+    serve(imported, sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))

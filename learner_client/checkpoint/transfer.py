@@ -6,7 +6,7 @@ import hashlib
 import itertools
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Protocol
 
 import torch
 import xxhash
@@ -18,7 +18,8 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.model import safetensors_io
-from learner_client.model.inner_state import DisposableState, not_safetensors
+from learner_client.model.inner_state import not_safetensors
+from learner_client.model.safetensors_io import NotedTensors, entries_of, metadata_for, notes_of
 from learner_client.transport.runtime import Runtime
 
 _HASHED_AT_ONCE_BYTES: Final = 32 << 20
@@ -59,26 +60,11 @@ class Incoming(Protocol):
     async def take(self, offset: int, data: bytes, runtime: Runtime, /) -> None:
         """Takes the next chunk. Raises DilocoError."""
 
-    def finish(self) -> DisposableState:
-        """Returns the state if it is complete and intact. It may block. Raises DilocoError."""
+    def finish(self) -> NotedTensors:
+        """Returns this rank's tensors if all is intact. It may block. Raises DilocoError."""
 
 
-@runtime_checkable
-class DividedState(Protocol):
-    """Optional methods of an ``InnerState`` whose tensors only stand for an island's shards."""
-
-    @property
-    def max_lanes(self) -> int:
-        """The ranks that can receive a peer's state themselves; 0 if only this process can."""
-
-    def outgoing(self, state: Mapping[str, torch.Tensor], donate: pb.Donate) -> Outgoing:
-        """Returns the payload of a captured state."""
-
-    def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
-        """Returns the receiver for a donor's header. Raises as `IncomingState`."""
-
-
-class OutgoingState:
+class OutgoingTensors:
     """A captured state that is sent from its own tensors. Each is released once it is sent.
 
     Args:
@@ -91,7 +77,8 @@ class OutgoingState:
     lanes = None
 
     def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
-        self._views = deque(safetensors_io.iter_slices(state, {}, CHUNK_BYTES))
+        metadata = metadata_for(notes_of(state))
+        self._views = deque(safetensors_io.iter_slices(entries_of(state), metadata, CHUNK_BYTES))
         self.num_bytes = sum(map(len, self._views))
 
     async def describe(self, runtime: Runtime, meter: ProgressMeter) -> types_pb2.Encoding:
@@ -125,8 +112,7 @@ class OutgoingState:
 
     def take_chunks(self) -> Iterator[bytes]:
         """Yields the payload once, in chunks of at most ``CHUNK_BYTES``. It may block."""
-        views = self._views
-        while views:
+        while views := self._views:
             taken, room = [], CHUNK_BYTES
             while views and len(views[0]) <= room:
                 taken.append(views.popleft())
@@ -138,7 +124,7 @@ class OutgoingState:
         self._views = deque()  # Another thread may still be taking from the old one.
 
 
-class IncomingState:
+class IncomingTensors:
     """Receives a payload into the tensors that it describes.
 
     Args:
@@ -203,7 +189,7 @@ class IncomingState:
         except ValueError as error:
             raise not_safetensors(self._expected_bytes, error) from None
 
-    def finish(self) -> DisposableState:
+    def finish(self) -> NotedTensors:
         """Returns the tensors if the payload is complete and matches its digest.
 
         Raises:
@@ -219,7 +205,7 @@ class IncomingState:
                 Reason.CORRUPT, f"inner state of {self._num_bytes} bytes does not match its digest"
             )
         try:
-            return DisposableState(self._reader.finish())
+            return self._reader.finish()
         except DilocoError:  # An island's refusal is a ValueError too.
             raise
         except ValueError as error:

@@ -1,0 +1,238 @@
+"""Finds the files that a learner may resume from, and reads them. It does not rank them.
+
+A file in a snapshot is resumed exactly only once per restore, since a learner that restarts later
+must follow the fleet. It stays and gets a marker. A single file in ``resume_from`` is deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import urllib.parse
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, part_name
+from decoupled_diloco.values.urls import Url
+from learner_client.checkpoint import locations
+from learner_client.checkpoint.locations import Location
+from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.checkpoint.training_state import (
+    TrainingState,
+    load_training_state,
+    model_mismatch,
+    read_label,
+)
+from learner_client.core.origin import Origin
+from learner_client.core.sources import EXACT, Source
+
+_LOG: Final = logging.getLogger("learner_client")
+_SUFFIX: Final = ".safetensors"
+_ANY_TERM: Final = b"used\n"
+"""The marker of release 0.2.0. Later ones hold the term that began with the restore."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunFacts:
+    """The facts about a run that decide which checkpoints belong to it.
+
+    Attributes:
+        origin: None if the synchronizer is older than 0.3.0, and in local mode.
+        fingerprint: of the layout; empty for a new run, and None in local mode.
+        snapshots_url: the synchronizer's snapshots, if they are in object storage.
+    """
+
+    origin: Origin | None = None
+    fingerprint: str | None = None
+    snapshots_url: str = ""
+
+
+class Found(NamedTuple):
+    """A checkpoint's main file, its contents, and the resume point among them."""
+
+    path: Location
+    main: TrainingState
+    saved: SavedState
+
+    @property
+    def writer(self) -> str:
+        """The id of the learner that wrote it."""
+        return urllib.parse.unquote(self.path.name.removesuffix(_SUFFIX))
+
+
+class Finder:
+    """Knows where one learner's files are. Its methods block on the storage.
+
+    Args:
+        learner_id: the learner's id.
+        checkpoints: the folder of the learner's own checkpoint.
+        resume_from: the setting of that name.
+
+    Attributes:
+        failures: why each checkpoint that was found could not be used.
+    """
+
+    def __init__(
+        self, learner_id: str, checkpoints: Location | None, resume_from: Location | None
+    ) -> None:
+        self._learner_id = learner_id
+        self._checkpoints = checkpoints
+        self._resume_from = resume_from
+        self._run, self._origin = RunFacts(), Origin()
+        self._is_folder_taken = self._may_retry = False
+        self._marked: set[tuple[str, int]] = set()
+        self.failures: list[DilocoError] = []
+
+    def own_path(self, run_uid: str) -> Location | None:
+        """Returns the own checkpoint's file. It is in a subfolder if another run came first."""
+        if self._checkpoints is None:
+            return None
+        return self._in_subfolder(run_uid if self._is_folder_taken else "")
+
+    def locate(self, run: RunFacts, *, may_retry: bool) -> None:
+        """Finds out whether another run uses the folder. Call it before the other methods.
+
+        With ``may_retry``, all methods raise ``UNAVAILABLE`` if the storage cannot be reached, and
+        the search can be repeated.
+        """
+        self._may_retry, self.failures = may_retry, []
+        self._run, self._origin = run, run.origin or Origin()
+        if self._checkpoints is None or run.origin is None:
+            return
+        uid, plain = run.origin.run_uid, self._in_subfolder("")
+        with self.noting_failure():
+            has_moved = bool(uid) and locations.exists(self._in_subfolder(uid))
+            self._is_folder_taken = has_moved or read_label(plain).origin.is_foreign_to(run.origin)
+        if self._is_folder_taken:
+            _LOG.info(
+                "%s: another run uses %s, so this one uses a subfolder", self._learner_id, plain
+            )
+
+    def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
+        """Returns the files that may exist. For another learner's, it is the own file's place."""
+        found, origin = self._in_snapshot(snapshots), self._origin
+        if (given := self._given()) is not None and self._is_unused(given):
+            found[Source.GIVEN] = given
+        elif isinstance(given, Url):
+            _LOG.info("%s: %s is missing or has been used", self._learner_id, given)
+        own = self.own_path(origin.run_uid)
+        if own is not None and origin.run_uid:
+            found |= {Source.OWN: own, Source.OTHER: own}
+        elif own is not None and not self._is_folder_taken:  # A new run has no subfolder yet.
+            found[Source.OWN] = own
+        return found
+
+    def read(self, source: Source, path: Location) -> Found | None:
+        """Reads a candidate, or returns None if there is no such file.
+
+        Raises:
+            DilocoError: it is damaged, or belongs to another run, history or layout.
+        """
+        run, is_exact = self._run, source in EXACT
+        if source is Source.OTHER:
+            if (newest := self._newest_beside(path)) is None:
+                return None
+            path = newest
+        if not is_exact and not locations.exists(path):
+            _LOG.info("%s: there is no checkpoint %s", self._learner_id, path)
+            return None
+        main = load_training_state(path)
+        saved = saved_state_from(main.learner)
+        is_foreign = run.origin is not None and saved.origin.is_foreign_to(run.origin)
+        if is_foreign or (run.fingerprint == "" and not is_exact):
+            raise DilocoError(Reason.RUN_MISMATCH, f"{path} belongs to another run")
+        if not is_exact and saved.cut is None and saved.origin.is_discarded_by(self._origin):
+            name = self._origin.restored_snapshot
+            raise DilocoError(
+                Reason.RUN_MISMATCH, f"{path} was saved before snapshot {name} was restored"
+            )
+        if run.fingerprint and run.fingerprint != saved.fingerprint:
+            raise model_mismatch(f"{path} has another layout than the run")
+        # Otherwise the fleet has moved on, and others have taken over the snapshot's data leases.
+        return Found(path, main, saved if is_exact else replace(saved, cut=None, leases=None))
+
+    def read_restored(self, origin: Origin, snapshots: SnapshotDirectory | None) -> Found | None:
+        """Reads the file in the snapshot that the run went back to while this learner trained."""
+        self.locate(replace(self._run, origin=origin, fingerprint=None), may_retry=False)
+        for path in self._in_snapshot(snapshots).values():
+            with self.noting_failure():
+                return self.read(Source.EARLIER_SNAPSHOT, path)
+        return None
+
+    def use_up(self, given: Location) -> None:
+        """Keeps a later start from using ``resume_from`` again."""
+        if isinstance(given, Path) and given == self._resume_from:
+            locations.remove([given])
+        else:
+            self._mark_used(given)
+
+    @contextlib.contextmanager
+    def noting_failure(self, *, is_required: bool = False) -> Iterator[None]:
+        """Survives a bad checkpoint or storage, which must not keep a fleet from restarting.
+
+        Storage that ``is_required`` is awaited for as long as the join may take.
+        """
+        try:
+            yield
+        except Exception as error:
+            # A copy without the traceback, whose frames hold the checkpoint's tensors.
+            if isinstance(error, DilocoError):
+                failure = DilocoError(error.reason, error.message)
+            else:
+                failure = DilocoError(Reason.CHECKPOINT_FAILED, repr(error))
+            if (self._may_retry or is_required) and failure.reason is Reason.UNAVAILABLE:
+                raise failure from None
+            _LOG.warning("%s: the checkpoint is not used: %s", self._learner_id, failure)
+            self.failures.append(failure)
+
+    def _in_snapshot(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
+        """Returns the learner's file in the snapshot that was restored last, and marks it."""
+        if snapshots is None or not (name := self._origin.restored_snapshot):
+            return {}
+        part = snapshots.part(SnapshotName.parse(name), self._learner_id)
+        restore = name, self._origin.restored_term
+        with self.noting_failure():
+            if self._is_unused(part) and self._mark_used(part):
+                self._marked.add(restore)
+        return {Source.SNAPSHOT if restore in self._marked else Source.EARLIER_SNAPSHOT: part}
+
+    def _given(self) -> Location | None:
+        """Returns the file that ``resume_from`` names, directly or by its snapshot."""
+        if (given := self._resume_from) is None:
+            return None
+        is_folder = given.is_dir() if isinstance(given, Path) else not given.name.endswith(_SUFFIX)
+        return given / part_name(self._learner_id) if is_folder else given
+
+    def _newest_beside(self, own: Location) -> Location | None:
+        """Returns the newest checkpoint of another learner, for a fleet whose ids have changed."""
+        folders = {locations.parent_of(self._in_subfolder(x)) for x in ("", self._origin.run_uid)}
+        files = (x for folder in folders for x in locations.files_in(folder) if x != own)
+        labels = {x: read_label(x) for x in files if x.name.endswith(_SUFFIX)}
+        steps = {x: step for x, (origin, step) in labels.items() if origin == self._origin and step}
+        return max(steps, key=steps.__getitem__, default=None)
+
+    def _in_subfolder(self, run_uid: str) -> Location:
+        assert self._checkpoints is not None, "checkpoints are on"
+        name = part_name(f"run-{run_uid}").removesuffix(_SUFFIX)
+        folder = self._checkpoints / name if run_uid else self._checkpoints
+        return folder / part_name(self._learner_id)
+
+    def _is_unused(self, path: Location) -> bool:
+        marker = locations.with_ending(path, USED_SUFFIX)
+        if not locations.exists(path):
+            return False
+        marks = (_ANY_TERM, b"%d\n" % self._origin.restored_term)
+        return not (locations.exists(marker) and locations.read_start(marker, 32) in marks)
+
+    def _mark_used(self, path: Location) -> bool:
+        marker = locations.with_ending(path, USED_SUFFIX)
+        try:
+            locations.write(marker, b"%d\n" % self._origin.restored_term)
+        except DilocoError as error:
+            _LOG.warning("a later start may resume from %s again: %s", path, error.message)
+            return False
+        return True

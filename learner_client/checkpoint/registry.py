@@ -1,0 +1,347 @@
+"""The named states of one process, which checkpoints, snapshots and peers all use.
+
+======================  ===========================================  ==================
+Name in a file          State                                        Who may take it
+======================  ===========================================  ==================
+``inner``               the optimizer's state                        any learner
+``model``               weights, their copies, and buffers           from a file
+``rng``                 the global random generators                 this learner only
+``extra.@NAME``         the data position, and ``stateful`` objects  this learner only
+======================  ===========================================  ==================
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Final, Literal
+
+import torch
+from torch import nn
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.checkpoint import resharding
+from learner_client.checkpoint.locations import Location
+from learner_client.checkpoint.outline import Tensors, flatten
+from learner_client.checkpoint.rank_files import ShardReader, index_of
+from learner_client.checkpoint.resharding import Box, Shard, whole_box
+from learner_client.checkpoint.stateful import Stateful, StatefulObjects
+from learner_client.checkpoint.training_state import (
+    COPY_MARK,
+    OBJECT_MARK,
+    TrainingState,
+    capture_rng,
+    check_rng,
+    model_mismatch,
+    restore_rng,
+    tensors_of,
+)
+from learner_client.checkpoint.transfer import Incoming, IncomingTensors, Outgoing, OutgoingTensors
+from learner_client.data.position import DataPosition
+from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
+from learner_client.model.optimizers import layers_of, wrapped_by
+from learner_client.model.parameters import plain_name
+from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
+from learner_client.model.subclasses import is_encoded, plain_copy, write_values
+from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
+
+_LOG: Final = logging.getLogger("learner_client")
+_STEP: Final = "step"
+
+Extent = Literal["all", "all but data", "optimizer"]
+"""How much of a checkpoint is restored, besides the model. Data includes the generators."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Loaded:
+    """One rank's part of a checkpoint, read and checked but not yet applied.
+
+    Attributes:
+        writes: each live tensor with its saved values.
+        inner: the optimizer state.
+        extra: the states of the further objects.
+        finish: restores the further objects and the random generators.
+    """
+
+    writes: list[tuple[torch.Tensor, torch.Tensor]]
+    inner: Tensors
+    extra: Tensors
+    finish: Callable[[], None]
+
+
+class Registry:
+    """Copies the states to the host, and loads them again. An island has a subclass for its ranks.
+
+    Only one copy exists at a time: making a copy releases that of the last checkpoint.
+
+    Args:
+        model: the model without DDP's wrapper; None if it is no module, and so cannot be saved.
+        inner_state: its optimizer's state.
+        stateful: as for ``Learner``.
+        position: the position of ``batches``.
+        weight_copies: as for ``Learner``.
+
+    Attributes:
+        can_save: whether files can hold the states. Peers need only the optimizer.
+        objects: the further objects.
+    """
+
+    _rank, _world_size = 0, 1
+
+    def __init__(
+        self,
+        model: nn.Module | None,
+        inner_state: InnerState,
+        stateful: Mapping[str, Stateful] | None,
+        position: DataPosition,
+        weight_copies: WeightCopiesAdapter | None,
+    ) -> None:
+        self.can_save = model is not None
+        self._model, self._inner = nn.Module() if model is None else model, inner_state
+        self._optimizer = inner_state if isinstance(inner_state, OptimizerState) else None
+        optimizers = () if self._optimizer is None else self._optimizer.optimizers
+        self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
+        self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
+        self._copies = WeightCopies(optimizers, weight_copies)
+        self.objects = StatefulObjects(stateful or {}, position, self._optimizers)
+        self._finish: Callable[[], None] | None = None
+        self._on_host: list[weakref.ref[NotedTensors]] = []
+        self._frozen: Tensors | None = None
+        self._changed: set[str] = set()
+
+    # -- the optimizer ---------------------------------------------------------------------
+
+    @property
+    def is_stateless(self) -> bool:
+        """Whether the optimizer is known to have no state to lose."""
+        return self._optimizer is not None and self._optimizer.is_stateless()
+
+    @property
+    def num_steps(self) -> float | None:
+        """The optimizer's step count, or None if it is fresh.
+
+        State without a count has 0 and so loses to a file, because it may be from a warm-up step.
+        """
+        slots = [x for each in self._optimizers for x in each.state.values() if x]
+        counts = [float(x[_STEP]) for x in slots if isinstance(x, Mapping) and _STEP in x]
+        return (max(counts) or None) if counts else (0 if slots else None)
+
+    def repair(self) -> None:
+        """Resets the parts of the optimizer's state that are not finite."""
+        if hasattr(self._inner, "repair"):
+            self._inner.repair()
+
+    # -- files -----------------------------------------------------------------------------
+
+    @property
+    def can_capture(self) -> bool:
+        """Whether `capture` may be called now."""
+        return True
+
+    def capture(self, merged: Collection[str], target: Location, keep: str) -> TrainingState:
+        """Copies all but the learner's resume point. Call it on the training thread, between steps.
+
+        Args:
+            merged: names of the parameters that the run merges. The script provides the others,
+                so they are saved only if training has changed them.
+            target: the file that the caller will write. An island's ranks write beside it.
+            keep: the id of the island's checkpoint that is there now.
+        """
+        self.release()
+        weights, extra = self.objects.capture()
+        live = self._tensors({*merged, *self._changed_frozen()}) | weights
+        return self._keep(copied(live), self._inner.capture(), extra)
+
+    def release(self) -> None:
+        """Frees the last result of `capture`. A write that has not read all of it then fails."""
+        for reference in self._on_host:
+            if (tensors := reference()) is not None:
+                tensors.update({name: x.to("meta") for name, x in tensors.items()})
+
+    def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
+        """Restores the model and optimizer from a checkpoint of any number of ranks.
+
+        Args:
+            main: the contents of the checkpoint's main file.
+            path: that file.
+            extent: what `finish_restore` adds.
+
+        Raises:
+            DilocoError: the checkpoint is incomplete or does not fit. Nothing is changed then.
+        """
+        loaded = self._read(ShardReader(path, index_of(main), 0, main), extent)
+        self._inner.restore(loaded.inner)
+        self._apply(loaded)
+
+    def finish_restore(self) -> None:
+        """Restores the rest, after the join and on the training thread, whose device is current."""
+        finish, self._finish = self._finish, None
+        if finish is not None:
+            finish()
+        if self._frozen is None:
+            self._frozen = self._sample_frozen()
+
+    # -- peers -----------------------------------------------------------------------------
+
+    @property
+    def max_lanes(self) -> int:
+        """The ranks that can receive a peer's state themselves; 0 if only this process can."""
+        return 0
+
+    def outgoing(self, donate: pb.Donate) -> Outgoing:
+        """Copies the optimizer's state for a peer. Call it on the training thread."""
+        self.release()
+        return OutgoingTensors(self._inner.capture())
+
+    def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
+        """Returns the receiver for a donor's header. Raises as `IncomingTensors`."""
+        return IncomingTensors(header.encoding, max_bytes)
+
+    def take(self, received: NotedTensors) -> None:
+        """Restores what `incoming` has received, whole or not at all. Raises ``DilocoError``."""
+        shapes = {key: x.shape for key, x in received.items()}
+        self._check_not_empty(shapes)
+        state = noted({key: received[key] for key in resharding.select(shapes, {})}, received.notes)
+        state.is_disposable = True
+        received.clear()
+        self._inner.restore(state)
+
+    # -- shared with an island's ranks -----------------------------------------------------
+
+    def _box_of(self, _name: str, tensor: torch.Tensor) -> Box:
+        return whole_box(tensor.shape)
+
+    def _check_not_empty(self, keys: Collection[str]) -> None:
+        if not keys and self._optimizer is not None and self._optimizer.is_stateful():
+            raise DilocoError(
+                Reason.LAYOUT_MISMATCH,
+                "the donor has trained but sent an empty optimizer state; its optimizer keeps "
+                "the state where the library cannot see it, so pass an inner_state of your own",
+            )
+
+    def _prepared(self, state: Tensors) -> Callable[[], None]:
+        """Checks a state as far as that is possible, and returns the function that restores it."""
+        if self._optimizer is not None and type(self._inner).restore is OptimizerState.restore:
+            return self._optimizer.prepare_restore(state)
+        check_finite(state)
+        return lambda: self._inner.restore(state)
+
+    def _keep(self, model: NotedTensors, inner: Tensors, extra: Tensors) -> TrainingState:
+        inner = noted(inner, notes_of(inner))
+        self._on_host = [weakref.ref(model), weakref.ref(inner)]
+        return TrainingState(
+            model=model, inner=inner, learner={}, rng=capture_rng(), data={}, extra=extra
+        )
+
+    def _sample_frozen(self) -> Tensors:
+        """Returns the bytes of a few elements of each frozen parameter."""
+        return {
+            plain_name(name): plain_copy(sample_of(local_tensor(x))).view(-1).view(torch.uint8)
+            for name, x in self._model.named_parameters()
+            if not x.requires_grad and x.numel() and _is_dense(x) and not is_encoded(x)
+        }
+
+    def _changed_frozen(self) -> set[str]:
+        """Returns the frozen parameters that training has changed, such as an averaged copy."""
+        first = self._frozen or {}
+        now = self._sample_frozen() if first else {}
+        self._changed |= {k for k, x in now.items() if not torch.equal(x, first.get(k, x))}
+        return self._changed
+
+    def _tensors(self, frozen: Collection[str]) -> Tensors:
+        """Returns the buffers, and the trained and named parameters with their outside copies."""
+        in_optimizer = {
+            local_tensor(value).data_ptr()
+            for optimizer in self._optimizers
+            for slots in optimizer.state.values()
+            for value in (slots.values() if isinstance(slots, Mapping) else ())
+            if isinstance(value, torch.Tensor) and not is_encoded(value)
+        }
+        self._copies.refresh()
+        found: Tensors = {}
+        for name, tensor in _live_tensors(self._model).items():
+            if not isinstance(tensor, nn.Parameter):
+                if _is_dense(tensor):
+                    found[name] = tensor
+            elif tensor.requires_grad or name in frozen:
+                master, others = self._copies.of(tensor)
+                copies = others if master is None else [master, *others]
+                outside = (x for x in copies if x.data_ptr() not in in_optimizer)
+                found[name] = tensor
+                found |= {f"{name}{COPY_MARK}{i}": x for i, x in enumerate(outside)}
+        return found
+
+    def _boxes(self, tensors: Tensors) -> dict[str, Box]:
+        return {name: self._box_of(name, tensors[_original(name)]) for name in tensors}
+
+    def _read(self, reader: ShardReader, extent: Extent) -> Loaded:
+        saved = reader.shapes
+        weights = self.objects.weights_among(saved)
+        live = self._tensors(saved) | weights
+        boxes, writes, shards = self._boxes(live), [], {}
+        for name, tensor in live.items():
+            # Master weights that were not saved must still match the restored parameter.
+            stored, original = name if name in saved else _original(name), live[_original(name)]
+            if saved.get(stored) == (shape := list(original.shape)):
+                writes.append((tensor, reader.model_tensor(stored, boxes[name])))
+            elif isinstance(original, nn.Parameter):
+                raise model_mismatch(f"{name} is {saved.get(stored, 'missing')}, here {shape}")
+            else:  # A buffer may grow in training, which must not cost the optimizer state.
+                _LOG.warning("%s is not restored: the checkpoint has none of that shape", name)
+            if isinstance(tensor, nn.Parameter):
+                shards[name] = Shard(name, shape, boxes[name])
+        size = self._world_size
+        inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
+        own = reader.file()
+        check_rng(own.rng)
+        # Copies, because a view would keep the whole file mapped. `TrainingState.capture` saves no
+        # objects, so its integers go to the object named "data".
+        extra: Tensors = copied(own.extra) or flatten(f"{OBJECT_MARK}data", own.data)
+        rng, num_ranks = copied(own.rng), reader.num_ranks
+        self._changed |= {name for name in shards if not live[name].requires_grad}
+
+        def finish() -> None:
+            if extent != "optimizer":
+                is_resized, with_data = num_ranks != size, extent == "all"
+                self.objects.restore(extra | weights, is_resized=is_resized, with_data=with_data)
+            # An added rank must not repeat another's random numbers.
+            if extent == "all" and self._rank < num_ranks:
+                restore_rng(rng)
+
+        return Loaded(writes=writes, inner=inner, extra=extra, finish=finish)
+
+    def _apply(self, loaded: Loaded) -> None:
+        for tensor, values in loaded.writes:
+            # An expanded buffer cannot be written in place, and is a constant.
+            if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
+                write_values(tensor, values)
+        self._finish = loaded.finish
+        self.objects.restore_optimizer(loaded.extra)
+
+
+def num_steps_in(state: TrainingState) -> float:
+    """Returns a file's counterpart of `Registry.num_steps`."""
+    counts = [float(x.max()) for key, x in state.inner.items() if key.endswith(f".{_STEP}")]
+    return max([*counts, 1 if state.inner else 0])
+
+
+def _live_tensors(model: nn.Module) -> Tensors:
+    """Like ``tensors_of``, but also for a model whose ``state_dict`` omits or copies weights."""
+    found = tensors_of(model)
+    listed = {id(x) for x in found.values()}
+    others = {plain_name(name): x for name, x in model.named_parameters() if id(x) not in listed}
+    return found | others
+
+
+def _is_dense(tensor: torch.Tensor) -> bool:
+    is_unset = nn.parameter.is_lazy(tensor) or tensor.is_meta
+    return not is_unset and tensor.layout == torch.strided and not tensor.is_quantized
+
+
+def _original(name: str) -> str:
+    """Returns the parameter's name for that of a weight copy, and any other name unchanged."""
+    return name.partition(COPY_MARK)[0]

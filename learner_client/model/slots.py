@@ -1,0 +1,174 @@
+"""Converts one parameter's optimizer state to plain tensors and back, without a step.
+
+A saved tensor returns on its parameter's device, and as a DTensor if the parameter is one. An
+int64, float64 or bool scalar returns as a Python number. Entry i of a list or dict is saved as
+``KEY:i``. A *form* is recorded for each value that these rules would not give back as it was.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.optimizers import Slots
+from learner_client.model.tensors import local_tensor
+
+Forms = dict[str, dict[str, Any]]
+"""JSON objects by key."""
+
+_NUMBERS: Final = {bool: torch.bool, int: torch.int64, float: torch.float64}
+
+
+class Stepped(NamedTuple):
+    """A tensor that an optimizer steps, and its parameter group there."""
+
+    optimizer: Optimizer
+    group: Mapping[str, Any]
+    parameter: Tensor
+
+
+def flatten(slots: Slots, parameter: Tensor) -> tuple[dict[str, Tensor], Forms]:
+    """Returns the tensors, which are not copied, and the forms.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for a value that only a pickle could hold.
+    """
+    tensors: dict[str, Tensor] = {}
+    forms: Forms = {}
+
+    def add(key: str, value: object) -> None:
+        if isinstance(value, Tensor | int | float):
+            dtype = next((x for kind, x in _NUMBERS.items() if isinstance(value, kind)), None)
+            tensors[key] = torch.tensor(value, dtype=dtype, device="cpu") if dtype else value  # type: ignore[assignment]
+            if form := _form_of(tensors[key], parameter, key, is_number=dtype is not None):
+                forms[key] = form
+        elif value is None or isinstance(value, str):
+            forms[key] = {"value": value}
+        elif isinstance(value, list | tuple):
+            forms[key] = {"list" if isinstance(value, list) else "tuple": len(value)}
+            for index, item in enumerate(value):
+                add(f"{key}:{index}", item)
+        elif isinstance(value, dict) and all(isinstance(x, str | int) for x in value):
+            add(key, list(value.values()))
+            forms[key] = {"dict": list(value)}
+        else:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"the optimizer keeps a {type(value).__name__} as {key}, which only a pickle could "
+                "hold; pass an inner_state of your own",
+            )
+
+    for key, value in slots.items():
+        add(key, value)
+    return tensors, forms
+
+
+def unflatten(
+    tensors: Mapping[str, Tensor],
+    forms: Forms,
+    stepped: Stepped,
+    *,
+    may_keep: bool,
+) -> tuple[Slots, list[tuple[Tensor, Tensor]]]:
+    """Reverses `flatten`, and changes nothing yet.
+
+    Tensors that the optimizer already has are used again, since CUDA graphs may refer to them.
+
+    Args:
+        tensors: of a DTensor, this rank's shard.
+        forms: empty for state from before release 0.4.0.
+        stepped: the parameter.
+        may_keep: whether ``tensors`` may become the state themselves.
+
+    Returns:
+        The slots, and each of their tensors with the values that are still to be written into it.
+    """
+    optimizer, group, parameter = stepped
+    steps_on_device = group.get("fused") or group.get("capturable")
+    live, live_forms = flatten(optimizer.state.get(parameter, {}), parameter)
+    writes = []
+
+    def build(key: str) -> object:
+        form = forms.get(key) or (live_forms.get(key, {}) if key in tensors else {})
+        match form:
+            case {"value": value}:
+                return value
+            case {"list": length}:
+                return [build(f"{key}:{index}") for index in range(length)]
+            case {"tuple": length}:
+                return tuple(build(f"{key}:{index}") for index in range(length))
+            case {"dict": names}:
+                return {name: build(f"{key}:{index}") for index, name in enumerate(names)}
+        values, target = tensors[key], live.get(key)
+        if form.get("number", _seems_number(values, parameter)):
+            return values.item()
+        if target is None or kind_of(target) != kind_of(values):
+            is_on_host = not steps_on_device and (key == "step" or "host" in form)
+            device = torch.device("cpu") if is_on_host else parameter.device
+            target = _blank(values, parameter, form, device)
+            # torchao's low-bit optimizers keep a tensor subclass, which only they can create.
+            if hasattr(optimizer, "_new_buffer") and values.ndim:
+                target = optimizer._new_buffer(parameter, key == "exp_avg")
+            if may_keep and type(target) is Tensor and _place_of(target) == _place_of(values):
+                return values
+        writes.append((target, values))
+        return target
+
+    keys = [key for key in {**tensors, **forms} if key.rpartition(":")[0] not in forms]
+    return {key: build(key) for key in keys}, writes
+
+
+def kind_of(tensor: Tensor) -> tuple[tuple[int, ...], torch.dtype]:
+    """Returns the shape of a tensor, or of this rank's shard of it, and its dtype."""
+    return tuple(local_tensor(tensor).shape), tensor.dtype
+
+
+def _seems_number(values: Tensor, parameter: Tensor) -> bool:
+    return not values.ndim and values.dtype in _NUMBERS.values() and values.dtype != parameter.dtype
+
+
+def _form_of(value: Tensor, parameter: Tensor, key: str, *, is_number: bool) -> dict[str, Any]:
+    form: dict[str, Any] = {}
+    if is_number != _seems_number(value, parameter):
+        form["number"] = is_number
+    if value.is_cpu and not parameter.is_cpu and not is_number and key != "step":
+        form["host"] = True
+    ours, theirs = (getattr(x, "placements", None) for x in (value, parameter))
+    if theirs is not None and ours is None and value.ndim:
+        form["plain"] = True
+    elif ours is not None and (ours, value.shape) != (theirs, parameter.shape):
+        form |= {"shape": list(value.shape), "shards": [getattr(x, "dim", None) for x in ours]}
+    return form
+
+
+def _blank(values: Tensor, parameter: Any, form: Mapping[str, Any], device: torch.device) -> Tensor:  # noqa: ANN401 - any tensor
+    """Returns uninitialized state. It runs no collective."""
+    local = local_tensor(parameter)
+    is_like_parameter = values.shape == local.shape
+    if is_like_parameter and type(local) is Tensor:  # Fused steps need the parameter's strides.
+        blank = torch.empty_like(local, dtype=values.dtype, device=device)
+    else:
+        blank = torch.empty_like(values, device=device)
+    is_plain = "plain" in form or not (values.ndim or "shards" in form)
+    if is_plain or not hasattr(parameter, "placements"):
+        return blank
+    from torch.distributed import tensor as dt  # noqa: PLC0415 - slow, and rarely needed
+
+    mesh, placements, whole = parameter.device_mesh, parameter.placements, parameter
+    if "shards" in form or not is_like_parameter:
+        dims = form.get("shards", [None] * mesh.ndim)
+        placements = [dt.Replicate() if dim is None else dt.Shard(dim) for dim in dims]
+        whole = torch.empty(form.get("shape", values.shape), device="meta")
+    spread = dt.DTensor.from_local(
+        blank, mesh, placements, shape=whole.shape, stride=whole.stride()
+    )
+    return spread.to(device)  # from_local moves offloaded state to the mesh's device.
+
+
+def _place_of(tensor: Tensor) -> tuple[torch.device, tuple[int, ...]]:
+    return tensor.device, tensor.stride()

@@ -1,0 +1,437 @@
+"""Saves and restores a learner's training state, with no help from the script.
+
+The `Registry` says *what* the state is, the `Finder` *where* files are, and `best_source` *which*
+source wins. The manager says *when*. It also shares the one host copy: a periodic checkpoint gives
+way to a snapshot or a donation, a donation waits for a snapshot, and a snapshot leaves out a donor.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import objects
+from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.values.urls import Url
+from decoupled_diloco.values.versions import Version
+from learner_client.checkpoint.finder import Finder, Found, RunFacts
+from learner_client.checkpoint.locations import Location
+from learner_client.checkpoint.periodic import PeriodicWriter
+from learner_client.checkpoint.rank_files import index_of
+from learner_client.checkpoint.registry import Registry, num_steps_in
+from learner_client.checkpoint.saved_state import SavedState
+from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.training_state import TrainingState
+from learner_client.config.settings import RECOVER_MODES
+from learner_client.core.origin import Origin
+from learner_client.core.sources import EXACT, Choice, Offer, Source, best_source
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Grant
+from learner_client.sync.donor import Donor
+from learner_client.sync.link import LearnerLink
+from learner_client.sync.recovery import Recoverer
+from learner_client.sync.watcher import Watcher
+
+_LOG: Final = logging.getLogger("learner_client")
+
+_OUTAGE_S: Final = 60.0
+"""A start waits this long for unreachable storage, since it would replace the checkpoint there."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateOptions:
+    """The arguments of ``Learner`` that concern its state, with their defaults resolved."""
+
+    recover: str
+    checkpoints: Location | None
+    checkpoint_every_s: float
+    resume_from: Location | None
+    snapshots: SnapshotDirectory | str | Path | Url | None
+    training_state: Callable[[], TrainingState] | None
+    join_timeout_s: float | None
+
+    def check(self, registry: Registry | None) -> None:
+        """Raises ``UsageError`` for an invalid option, or one that needs a missing state."""
+        if self.recover not in RECOVER_MODES:
+            modes = ", ".join(RECOVER_MODES)
+            raise UsageError(Reason.CONFIG_INVALID, f"recover is {self.recover!r}; one of {modes}")
+        if self.recover != "params" and registry is None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"recover={self.recover!r} needs an inner state; give "
+                "inner_state=OptimizerState(model, optimizer)",
+            )
+        can_capture = self.training_state or (registry and registry.can_save)
+        if (self.snapshots and not can_capture) or (self.training_state and not self.snapshots):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "give snapshots together with the optimizer, inner_state or training_state",
+            )
+        for location in (self.checkpoints, self.resume_from):
+            if isinstance(location, Url):
+                objects.require_backend(location)
+
+
+class StateManager:
+    """The one object that a learner calls to save and restore, from both of its threads.
+
+    Args:
+        learner_id: the learner's id.
+        exchange: shared with the background thread.
+        registry: the live state, of all ranks in an island. None if the optimizer is unknown.
+        options: where the state is kept.
+        resume_point: returns the learner's counters and versions.
+
+    Attributes:
+        saved: the point to resume from, loaded by the script or from a checkpoint.
+
+    Raises:
+        UsageError: as `StateOptions.check`.
+    """
+
+    def __init__(
+        self,
+        learner_id: str,
+        exchange: Exchange,
+        registry: Registry | None,
+        options: StateOptions,
+        resume_point: Callable[[], SavedState],
+    ) -> None:
+        options.check(registry)
+        self._learner_id, self._exchange, self._options = learner_id, exchange, options
+        self._registry, self._resume_point = registry, resume_point
+        if not isinstance(snapshots := options.snapshots, SnapshotDirectory):
+            snapshots = SnapshotDirectory(snapshots) if snapshots else None
+        exchange.snapshots = SnapshotExchange(snapshots)
+        folder = None if options.recover == "params" else options.checkpoints
+        has_files = folder or options.resume_from or (snapshots and not options.training_state)
+        self._finder: Finder | None = None
+        if registry is not None and registry.can_save and has_files:
+            self._finder = Finder(learner_id, folder, options.resume_from)
+        self.saved: SavedState | None = None
+        # What the optimizer holds, unless that is the script's state, and the file that it is from.
+        self._held: Offer | None = None
+        self._path: Location | None = None
+        self._versions: Mapping[int, Version] = {}
+        self._checkpoint_id = ""
+        self._origin = Origin()
+        self._going_back: Future[Found | None] | None = None
+        self._writer: PeriodicWriter | None = None
+        self._donor: Donor | None = None
+        self._recoverer: Recoverer | None = None
+        self._reported: set[str] = set()
+        self._last_step: int | None = None
+        self._is_void = False
+
+    @property
+    def has_files(self) -> bool:
+        """Whether there is a state and a place for it."""
+        return self._finder is not None
+
+    # -- before the join -------------------------------------------------------------------
+
+    def declare_restored(self, saved: SavedState | None = None) -> None:
+        """Records that the script restores the optimizer, and perhaps the point to resume from."""
+        self._held = Offer(Source.DECLARED)
+        if saved is not None:
+            self._resume(saved)
+
+    def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
+        """Restores the best file of this run, if there is one. It blocks.
+
+        Args:
+            run: describes the run.
+            waited_s: seconds since the first attempt.
+
+        Raises:
+            DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of
+                ``resume_from``.
+        """
+        if (finder := self._finder) is None:
+            return
+        snapshots = self._exchange.snapshots
+        if snapshots.directory is None and run.snapshots_url:
+            try:
+                snapshots.directory = SnapshotDirectory(Url(run.snapshots_url))
+            except UsageError as error:
+                self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
+        patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
+        finder.locate(run, may_retry=waited_s < patience_s)
+        paths = finder.candidates(snapshots.directory) if self._held is None else {}
+        while self._held is None and (source := self._best(*map(Offer, paths)).source) in paths:
+            with (
+                self._exchange.join_progress.tracking(),
+                finder.noting_failure(is_required=source is Source.GIVEN),
+            ):
+                self._try(source, finder.read(source, paths.pop(source)))
+
+    def _try(self, source: Source, found: Found | None) -> None:
+        if found is None:
+            return
+        saved = found.saved
+        saved_at = max(version.global_step for version in saved.versions.values())
+        offer = Offer(source, num_steps_in(found.main), saved_at - saved.fresh_at)
+        if self._best(offer).source is not source:
+            return
+        extent: Final = "optimizer" if source is Source.OTHER else "all"
+        self._states.restore(found.main, found.path, extent)
+        self._held, self._path, self._versions = offer, found.path, saved.versions
+        self._checkpoint_id = index_of(found.main)["token"]
+        if source is Source.OTHER:
+            self._exchange.fresh_at = saved.fresh_at
+            self._exchange.trace.borrowed(found.writer, saved.trace)
+        else:
+            self._resume(saved)
+
+    def _resume(self, saved: SavedState) -> None:
+        self.saved, self._exchange.fresh_at = saved, saved.fresh_at
+        if self._exchange.is_divided:  # An island has no use for the copies of a single process.
+            saved.drop_copies()
+
+    def _best(self, *offers: Offer, published: Mapping[int, Version] | None = None) -> Choice:
+        """Ranks offers together with the state that the optimizer holds."""
+        if self._held is not None:
+            is_current = any((published or {}).get(p) == x for p, x in self._versions.items())
+            offers += (replace(self._held, is_current=is_current),)
+        elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
+            offers += (Offer(Source.SCRIPT, num_steps),)
+        return best_source(offers, self._options.recover)
+
+    # -- in the event loop -----------------------------------------------------------------
+
+    def connect(self, link: LearnerLink, watcher: Watcher) -> None:
+        """Sets up donation and recovery. ``watcher`` holds the published copies."""
+        self._donor = Donor(link, self._registry)
+        if self._best(Offer(Source.PEER)).source is Source.PEER:
+            self._recoverer = Recoverer(
+                link, self._states, watcher, lambda x: self._best(x, published=watcher.versions)
+            )
+            link.exchange.may_train = self._recoverer.may_train
+
+    async def recover(self, grant: Grant) -> None:
+        """Asks a peer in the current session, if still needed. Raises as `Recoverer.run`."""
+        if self._recoverer is not None:
+            await self._recoverer.run(grant)
+
+    def on_donate(self, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
+        """Handles a request to donate to a recovering peer."""
+        assert self._donor is not None, "connected"
+        self._donor.on_donate(donate, grant)
+
+    async def disconnect(self) -> None:
+        """Cancels the donation in flight."""
+        if self._donor is not None:
+            await self._donor.aclose()
+
+    # -- on the training thread ------------------------------------------------------------
+
+    def begin(self, journal: Journal, *, is_finished: bool) -> None:
+        """Completes the restore after the join, and reports the source of the optimizer state."""
+        exchange, saved = self._exchange, self.saved
+        assert exchange.grant is not None, "joined"
+        self._origin = origin = exchange.grant.origin
+        exchange.source = choice = (self._recoverer and self._recoverer.choice) or self._best()
+        if self._registry is not None:
+            _LOG.info("%s: the optimizer state comes from %s", self._learner_id, choice)
+            self._finish_restore()
+        if choice.source is Source.FRESH:
+            exchange.fresh_at = exchange.core.global_step
+            if not is_finished:
+                self._warn_if_state_is_lost()
+        if saved is not None and origin.run_uid and saved.origin.is_foreign_to(origin):
+            exchange.warn(
+                Reason.RUN_MISMATCH,
+                "the state that the script loaded was saved in another run; unless that is "
+                "intended, give each run its own checkpoint folder",
+            )
+        if self._finder is None:
+            return
+        journal.write("recovered", source=choice.source.kind, reason=str(choice))
+        self._record_file(self._finder, journal)
+        if (path := self._finder.own_path(origin.run_uid)) is not None:
+            self._writer = PeriodicWriter(
+                path,
+                self._capture,
+                every_s=self._options.checkpoint_every_s,
+                warn=lambda cause: exchange.warn(Reason.CHECKPOINT_FAILED, cause),
+            )
+            self._writer.checkpoint_id = self._checkpoint_id
+
+    def before_step(self) -> None:
+        """Goes back to the learner's file in a snapshot, if the run was restored from that."""
+        if not self._is_discarded:
+            return
+        assert self._exchange.grant is not None, "joined"
+        finder, origin = self._finder, self._exchange.grant.origin
+        if finder is not None and self._held != Offer(Source.DECLARED):
+            if self._going_back is None:
+                pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
+                directory = self._exchange.snapshots.directory
+                self._going_back = pool.submit(finder.read_restored, origin, directory)
+                pool.shutdown(wait=False)
+            if not self._going_back.done():
+                return
+            found, self._going_back = self._going_back.result(), None
+            with finder.noting_failure():
+                self._go_back(found, origin.restored_snapshot)
+        self._origin = origin
+        if self._writer is not None:
+            self._writer.make_due()
+
+    def capture_for_snapshot(self) -> TrainingState:
+        """Copies the state for the snapshot whose cut the step boundary has reached."""
+        directory, cut = self._exchange.snapshots.directory, self._resume_point().cut
+        assert directory is not None, "the learner takes part in snapshots"
+        assert cut is not None, "called by the boundary"
+        if self._donor is not None and self._donor.holds_copy:
+            raise DilocoError(Reason.CHECKPOINT_FAILED, "it is sending its state to a peer")
+        self._free_copy()
+        if self._options.training_state is not None:
+            return self._options.training_state()
+        return self._capture(directory.part(cut.name, self._learner_id), "")
+
+    def repair(self) -> None:
+        """Resets the parts of the optimizer's state that are not finite."""
+        if self._registry is not None:
+            self._registry.repair()
+
+    def after_step(self) -> None:
+        """Copies the state if a peer waits for it or a checkpoint is due. It never waits."""
+        exchange, donor = self._exchange, self._donor
+        self._last_step = exchange.core.counters.totals.num_steps
+        if self._registry is not None and (warning := self._registry.objects.rates.after_step()):
+            exchange.warn(Reason.FRESH_STATE, warning)
+        if exchange.snapshots.holds_copy or self._is_discarded:
+            if donor is not None:
+                donor.postpone(exchange.snapshots.progress)
+            return
+        if donor is not None:
+            donor.serve(exchange.core, self._free_copy)
+        if self._writer is not None and not (donor is not None and donor.holds_copy):
+            self._writer.save_if_due()
+
+    def skip_last_checkpoint(self) -> None:
+        """Makes `save_at_stop` do nothing, because an error may have damaged the state."""
+        self._last_step = None
+
+    def save_at_stop(self, have_weights_changed: Callable[[], bool]) -> None:
+        """Starts to write a last checkpoint, if this process has trained and still owns its id.
+
+        Args:
+            have_weights_changed: whether the script has changed the weights since its last step,
+                for example to save averaged ones. A restart must not push that change.
+        """
+        exchange, last_step, self._last_step = self._exchange, self._last_step, None
+        if self._writer is None or last_step is None or exchange.failure or self._is_discarded:
+            return
+        if self._states.can_capture:
+            exchange.snapshots.write(self._learner_id)
+            if self._donor is not None:
+                self._donor.drop_copy()
+            # Ctrl-C may have interrupted a step boundary, and left a fragment half written.
+            is_interrupted = last_step != exchange.core.counters.totals.num_steps
+            self._is_void = is_interrupted or have_weights_changed()
+            self._writer.save()
+
+    def close(self) -> None:
+        """Waits until the last checkpoint is written."""
+        if self._writer is not None:
+            self._writer.close()
+
+    @property
+    def _states(self) -> Registry:
+        assert self._registry is not None, "files and peers need it"
+        return self._registry
+
+    @property
+    def _is_discarded(self) -> bool:
+        """Whether the optimizer's state is from rounds that a restore of the run has discarded."""
+        grant = self._exchange.grant
+        return grant is not None and self._origin.is_discarded_by(grant.origin)
+
+    def _go_back(self, found: Found | None, snapshot: str) -> None:
+        if found is None:
+            _LOG.warning(
+                "%s: the run went back to snapshot %s, which has no usable checkpoint of this "
+                "learner, so it keeps the optimizer state of the discarded rounds",
+                *(self._learner_id, snapshot),
+            )
+            return
+        self._exchange.void_progress()
+        self._states.restore(found.main, found.path, "all but data")
+        self._finish_restore()
+        self._exchange.fresh_at = found.saved.fresh_at
+        self._exchange.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
+        _LOG.info("%s: the optimizer state comes from %s", self._learner_id, self._exchange.source)
+
+    def _finish_restore(self) -> None:
+        self._states.finish_restore()
+        self._report_problems(Reason.FRESH_STATE)
+
+    def _free_copy(self) -> None:
+        if self._writer is not None:
+            self._writer.give_way()
+            self._states.release()
+
+    def _capture(self, target: Location, keep: str) -> TrainingState:
+        layout = self._exchange.layout
+        assert layout is not None, "joined"
+        own = replace(self._resume_point(), is_void=self._is_void)
+        state = self._states.capture([spec.name for spec in layout.tensors], target, keep)
+        self._report_problems(Reason.CHECKPOINT_FAILED)
+        return replace(state, learner=own.to_dict(copy=False))
+
+    def _record_file(self, finder: Finder, journal: Journal) -> None:
+        source, path = self._held and self._held.source, self._path
+        if path is not None:
+            whose = "another learner's" if source is Source.OTHER else "its"
+            _LOG.info("%s: resuming from %s checkpoint %s", self._learner_id, whose, path)
+        if path is not None and source is Source.GIVEN:
+            finder.use_up(path)
+        if source in EXACT:
+            journal.write("resumed", part=str(path))
+        elif failures := finder.failures:
+            journal.write("not_resumed", reason=str(failures[0].reason), detail=failures[0].message)
+
+    def _warn_if_state_is_lost(self) -> None:
+        core, registry, folder = self._exchange.core, self._registry, self._options.checkpoints
+        # A learner that is merely slow to start with the others has lost nothing.
+        is_mid_run = core.global_step >= (1 if core.local_step else len(core.versions))
+        if not is_mid_run or (registry is not None and registry.is_stateless):
+            return
+        failures = [*(self._finder.failures if self._finder else ())]
+        if self._recoverer is not None and self._recoverer.mismatch is not None:
+            failures.append(self._recoverer.mismatch)
+        if registry is None or not registry.can_save:
+            if folder is None:
+                return  # The script may keep the state by itself, and no launcher expects more.
+            why = "pass the optimizer to the learner, or call assume_restored if you restore it"
+        elif self._options.recover == "params":
+            why = "set DILOCO_RECOVER=peer and DILOCO_CHECKPOINTS to keep it"
+        elif failures:
+            why = f"no peer gave its state, and {failures[0].message}"
+        elif folder is None:
+            why = (
+                "no peer gave its state; set DILOCO_CHECKPOINTS to a folder that outlives restarts"
+            )
+        else:
+            why = (
+                f"no peer gave its state, and {folder} has no checkpoint of this learner; check "
+                "that the folder outlives restarts"
+            )
+        self._exchange.warn(
+            Reason.FRESH_STATE,
+            f"starting at global step {core.global_step} with fresh optimizer state; {why}",
+        )
+
+    def _report_problems(self, reason: Reason) -> None:
+        for problem in sorted(self._states.objects.problems - self._reported):
+            self._reported.add(problem)
+            self._exchange.warn(reason, problem)

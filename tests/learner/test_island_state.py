@@ -1,0 +1,83 @@
+"""Each rank of an island gets its own optimizer state back, from a file or from a peer."""
+
+from __future__ import annotations
+
+import pytest
+
+from learner_client import load_training_state
+from tests.support.learner import state_cases as cases
+from tests.support.learner.island_ranks import Job, forget_groups
+
+pytestmark = pytest.mark.integration
+WAYS = ["muon", "rows", "owner", "unequal", "local"]
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    job = Job(cases.__name__, tmp_path_factory.mktemp("ranks"))
+    yield job
+    job.close()
+
+
+@pytest.fixture
+def job(ranks):
+    assert ranks.is_usable, "an earlier test has failed"
+    yield ranks
+    if ranks.is_usable:
+        ranks.run(forget_groups)
+
+
+def test_the_ranks_have_different_hash_seeds(job):
+    assert len(set(job.run(cases.hash_of_text))) == 4
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_each_rank_continues_from_its_own_state_in_a_checkpoint(job, way, tmp_path):
+    stopped = job.run(cases.restart, way, f"{tmp_path}/parts", 2)
+    assert len({repr(x["state"]) for x in stopped}) == 4
+    resumed = job.run(cases.restart, way, f"{tmp_path}/parts", 1)
+    whole = job.run(cases.restart, way, f"{tmp_path}/whole", 3)
+    assert resumed == [x | {"source": "checkpoint"} for x in whole]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
+    assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
+
+
+def test_equal_ranks_share_a_file_and_keep_their_own_buffers(job, tmp_path):
+    stopped = job.run(cases.restart, "equal", str(tmp_path), 1)
+    files = map(load_training_state, sorted(tmp_path.iterdir()))
+    assert [(bool(x.inner), len(x.model)) for x in files] == [(True, 7), *[(False, 1)] * 3]
+    resumed = job.run(cases.restart, "equal", str(tmp_path), 0)
+    assert resumed == [x | {"source": "checkpoint"} for x in stopped]
+    assert [x["seen"] for x in resumed] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        ("rows", "fresh", "cannot be resharded"),
+        ("unequal", "checkpoint", "replicas differed"),
+        ("owner", "checkpoint", ""),
+    ],
+)
+def test_another_layout_takes_whole_tensors_or_warns(job, row, tmp_path, caplog):
+    way, source, warning = row
+    stopped = job.run(cases.restart, way, str(tmp_path), 1)
+    resumed = cases.restart_alone(way, str(tmp_path))
+    assert resumed["source"] == source
+    assert warning in caplog.text if warning else not caplog.text
+    holders = [index % 4 if way == "owner" else 0 for index in range(6)]
+    expected = [stopped[rank]["state"][index] for index, rank in enumerate(holders)]
+    assert resumed["state"] == ([{}] * 6 if source == "fresh" else expected)
+
+
+def test_a_peer_s_state_that_cannot_be_resharded_is_refused_on_all_ranks(job):
+    for reason, _, message in job.run(cases.hand_over_to_other_sharding):
+        assert (reason, "cannot be resharded" in message) == ("LAYOUT_MISMATCH", True)
+
+
+def test_the_download_of_any_rank_counts_as_progress_on_rank_0(job, tmp_path):
+    job.run(cases.restart, "local", str(tmp_path), 1)
+    assert all(job.run(cases.restart_with_slow_rank, str(tmp_path)))

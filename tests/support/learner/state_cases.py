@@ -1,0 +1,139 @@
+"""Optimizers whose ranks keep different state, and what the ranks run in test_island_state.py."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+from learner_client import Island, Learner, RunSettings
+from learner_client.checkpoint import rank_files
+from learner_client.core.progress import ProgressMeter, note_progress
+from learner_client.island.ranks import Ranks
+from learner_client.model.tensors import local_tensor
+from tests.support.learner import island_cases as cases
+
+
+class PerRank(torch.optim.Optimizer):
+    """Its step runs collectives, and keeps momentum in one of several ways."""
+
+    def __init__(self, parameters, way: str) -> None:
+        super().__init__(parameters, {"way": way})
+
+    @torch.no_grad()
+    def step(self) -> None:
+        rank, size = dist.get_rank(), dist.get_world_size()
+        [group] = self.param_groups
+        for index, p in enumerate(group["params"]):
+            own = local_tensor(p.grad).clone()
+            dist.all_reduce(own.sum())
+            kept = {
+                "rows": lambda x: x.chunk(size)[rank],
+                "owner": lambda x, is_ours=index % size == rank: x if is_ours else None,
+                "unequal": lambda x: x,
+                "local": lambda x: x,
+            }[group["way"]](own + rank)
+            if kept is not None:
+                slots = self.state[p]
+                slots["momentum"] = slots.get("momentum", 0) + kept
+                slots["history"] = [*slots.get("history", ()), torch.tensor(rank)]
+
+
+def build(way: str):
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(x, x + 4, bias=False) for x in range(8, 32, 4)))
+    model.register_buffer("seen", torch.zeros(()))
+    if way in ("muon", "local"):
+        fully_shard(model, mesh=cases.mesh(4))
+    if way == "muon":
+        return model, torch.optim.Muon(model.parameters())
+    if way == "equal":
+        return model, torch.optim.AdamW(model.parameters())
+    return model, PerRank(model.parameters(), way)
+
+
+def train(model, optimizer) -> None:
+    optimizer.zero_grad()
+    model(torch.ones(2, 8)).square().mean().backward()
+    model.seen += 1 + (dist.get_rank() if dist.is_initialized() else 0)
+    optimizer.step()
+
+
+def described(model, optimizer) -> list:
+    def values(x):
+        return list(map(values, x)) if isinstance(x, list) else repr(local_tensor(x).tolist())
+
+    slots = [optimizer.state.get(p, {}) for p in model.parameters()]
+    return [{key: [type(x).__name__, values(x)] for key, x in sorted(y.items())} for y in slots]
+
+
+def restart(way: str, folder: str, num_steps: int, kind=Island) -> dict:
+    """Runs a script from its start to a clean stop."""
+    model, optimizer = build(way)
+    options = {"mode": "local", "settings": RunSettings(num_fragments=3, overlap=1)}
+    with kind(model, optimizer, tokens_per_step=1, checkpoints=folder, **options) as learner:
+        for _ in range(num_steps):
+            train(model, optimizer)
+    source = learner.status.state_source
+    return {"state": described(model, optimizer), "seen": model.seen.item(), "source": source}
+
+
+def restart_alone(way: str, folder: str) -> dict:
+    return restart(way, folder, 0, Learner)
+
+
+def hand_over(way: str) -> list:
+    donor, taker = (cases.side_of(*build(way), Ranks(240)) for _ in range(2))
+    train(donor.model, donor.optimizer)
+    cases.give_to(taker, cases.given_by(donor))
+    cases.close_sides()
+    given, taken = (described(x.model, x.optimizer) for x in (donor, taker))
+    assert taken == given
+    train(taker.model, taker.optimizer)
+    return taken
+
+
+def hand_over_to_other_sharding() -> list:
+    """State by rows of replicated weights goes to an island that shards them."""
+    donor, taker = (cases.side_of(*build(way), Ranks(240)) for way in ("rows", "local"))
+    train(donor.model, donor.optimizer)
+    given = cases.given_by(donor)
+    found = cases.refusal(lambda: cases.give_to(taker, given))
+    cases.close_sides()
+    assert not taker.optimizer.state
+    return found
+
+
+def restart_with_slow_rank(folder: str) -> bool:
+    """Rank 2 reads until rank 0 has counted its progress ten times after reading its own file."""
+    meter, load, mark = ProgressMeter(), rank_files.load_training_state, f"{folder}/noticed"
+
+    def slow(path):
+        give_up = time.monotonic() + 60
+        while dist.get_rank() == 2 and not Path(mark).exists():
+            assert time.monotonic() < give_up
+            note_progress()
+            time.sleep(0.01)
+        return load(path)
+
+    def count() -> None:
+        meter.advance()
+        if meter.count == 10:
+            Path(mark).touch()
+
+    with (
+        mock.patch.object(rank_files, "load_training_state", slow),
+        mock.patch(
+            "learner_client.island.registry.note_progress", count if not dist.get_rank() else int
+        ),
+    ):
+        return restart("local", folder, 0)["source"] == "checkpoint"
+
+
+def hash_of_text() -> int:
+    return hash("text")
