@@ -121,9 +121,13 @@ def _load_checkpoint(fleet: LockstepFleet) -> None:
     """One learner loads the initial weights, and takes the published ones if its check notices."""
     member, initial = fleet.members["learner-0"], fleet.setup.build_model().parameters()
     weights = member.trainee.weights
+    first, trained = torch.nn.utils.parameters_to_vector(initial).detach(), weights.clone()
     check = ReplacementCheck([weights])
+    weights.copy_(first)
+    with check.own_write([weights]):  # The check sees the initial weights, as at a join.
+        weights.copy_(trained)
     with check.watching():
-        weights.copy_(torch.nn.utils.parameters_to_vector(initial).detach())
+        weights.copy_(first)
         check.before_step(torch.optim.SGD([weights]))  # the fused step calls no hooks
         fleet.train()
         if fleet.is_guarded and check.were_replaced():

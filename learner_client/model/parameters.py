@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, Protocol, runtime_checkable
+from typing import Final, Literal, Protocol, runtime_checkable
 
 import torch
 from torch import nn
@@ -139,7 +139,7 @@ class ModuleParameters:
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if a parameter cannot be merged, ``CONFIG_INVALID``
-            if an embedding name is not a trainable parameter.
+            if an embedding name is not a trainable parameter, or ``check_updates`` is unknown.
     """
 
     def __init__(
@@ -150,9 +150,14 @@ class ModuleParameters:
         optimizers: Sequence[Optimizer] = (),
         weight_copies: WeightCopiesAdapter | None = None,
         frozen_weights: str | None = None,
-        check_updates: bool = True,
+        check_updates: bool | Literal["strict"] = True,
     ) -> None:
         check_frozen_mode(frozen_weights)
+        if isinstance(check_updates, str) and check_updates != "strict":
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f'check_updates is {check_updates!r}; pass True, False or "strict"',
+            )
         names: dict[nn.Parameter, list[str]] = {}
         for name, parameter in model.named_parameters(remove_duplicate=False):
             names.setdefault(parameter, []).append(plain_name(name))
@@ -182,8 +187,13 @@ class ModuleParameters:
         self._with_master: dict[int, set[str]] = {}
         # An L-BFGS step is a whole minimization, which may well return to the previous point.
         is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
-        self._survival = SurvivalCheck() if is_checked else None
-        self.replacement = ReplacementCheck([p for p in merged if is_checked and p.requires_grad])
+        self.replacement = ReplacementCheck(
+            [p for p in merged if is_checked and p.requires_grad],
+            [p for p in mergeable if not p.requires_grad and frozen_weights != "local"],
+            lambda p: self._copies.of(p).master if p.dtype.itemsize < 4 else None,
+            is_strict=check_updates == "strict",
+        )
+        self._survival = SurvivalCheck(self.replacement.warn_once) if is_checked else None
         self._num_steps = 0
         devices = {parameter.device for parameter in merged}
         is_one_gpu = [device.type for device in devices] == ["cuda"]
@@ -229,7 +239,7 @@ class ModuleParameters:
     def overwriting(self, fragment: int, regions: Sequence[Region]) -> Iterator[None]:
         """Propagates the block's writes to `weights` into the parameters and their other copies."""
         self._copies.refresh()
-        self._watch(regions)
+        self._watch(fragment, regions)
         self._with_master[fragment] = set()
         pending = []
         for name, index in regions:
@@ -306,12 +316,14 @@ class ModuleParameters:
         weights = self.weights(piece.tensor)
         return weights if weights.shape == piece.shape else weights[_index(piece)]
 
-    def _watch(self, regions: Sequence[Region]) -> None:
+    def _watch(self, fragment: int, regions: Sequence[Region]) -> None:
         trained = [region for region in regions if self.named[region[0]].requires_grad]
         if self._survival is not None and trained:
             name, index = max(trained, key=lambda region: self.specs[region[0]].num_elements)
             names = {name for name, _ in regions}
-            self._survival.before_write(names, name, lambda: local_tensor(self.named[name])[index])
+            self._survival.before_write(
+                fragment, names, name, lambda: local_tensor(self.named[name])[index]
+            )
 
 
 def _index(piece: Piece) -> tuple[slice, ...]:

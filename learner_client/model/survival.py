@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +15,11 @@ from learner_client.model.tensors import sample_of
 _MIN_ELEMENTS: Final = 8
 _SMALL: Final = 0.25
 """A distance below this share of the update's length counts as small."""
+_FEW_STEPS: Final = 3
+"""An element that is this many steps from a value, or fewer, counts as being there."""
+_MIN_ROW: Final = 4
 _MAX_UNDONE: Final = 3
+_MIN_PROOFS: Final = 2
 _MAX_PAUSE_STEPS: Final = 64
 
 
@@ -24,6 +27,7 @@ _MAX_PAUSE_STEPS: Final = 64
 class _Probe:
     """Samples of one tensor: before an update, after it, and after each of the next two steps."""
 
+    fragment: int
     name: str
     read: Callable[[], Tensor]
     samples: list[Tensor]
@@ -32,32 +36,51 @@ class _Probe:
         self.samples.append(sample_of(self.read()).to(torch.float32, copy=True))
 
 
+@dataclass(slots=True)
+class _Streak:
+    """The reverted updates of one region since the last that survived; ``update`` is the newest."""
+
+    update: Tensor
+    length: int = 0
+    num_proofs: int = 0
+
+
 class SurvivalCheck:
     """Follows a few hundred elements of one update at a time through the next two steps.
 
-    An update was undone if the first step jumps back to the old values and the second step is
-    small. An ordinary step may also lead back to them, but then the next one is as long. While
-    updates survive, the checks become rare, because each one waits for the device.
+    An update was *reverted* if the first step jumps back to the old values and the second step is
+    small. An ordinary step may also lead back to them, but then the next one is as long. A
+    constraint on the weights reverts updates too, so that only gives a warning. The error needs
+    proof that the loop remembers the old values; see `_were_remembered`.
+
+    While updates survive, the checks become rare, because each one waits for the device.
+
+    Args:
+        warn: takes a warning, which may repeat.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._probe: _Probe | None = None
-        self._undone: Counter[str] = Counter()
+        self._streaks: dict[tuple[int, str], _Streak] = {}
         self._pause_steps = 0
         self._steps_left = 0
 
-    def before_write(self, names: set[str], name: str, read: Callable[[], Tensor]) -> None:
+    def before_write(
+        self, fragment: int, names: set[str], name: str, read: Callable[[], Tensor]
+    ) -> None:
         """Begins a check, if one is due.
 
         Args:
-            names: all parameters that are about to be written.
+            fragment: the fragment that is about to be written.
+            names: all its parameters.
             name: the one to follow.
             read: returns its region in the model.
         """
         if self._probe is not None and self._probe.name in names:
             self._probe = None
         if self._probe is None and self._steps_left <= 0 and read().numel() >= _MIN_ELEMENTS:
-            self._probe = _Probe(name, read, [])
+            self._probe = _Probe(fragment, name, read, [])
             self._probe.take_sample()
 
     def after_write(self) -> None:
@@ -78,16 +101,22 @@ class SurvivalCheck:
         if len(probe.samples) < 4:
             return
         self._probe = None
-        old, new, first, second = probe.samples
-        moves = torch.stack([new - old, first - old, second - first]).flatten(1)
-        update, from_old, next_step = moves.norm(dim=1).tolist()
+        old, new, first, second = samples = torch.stack(probe.samples).cpu()
+        update, from_old, next_step = _lengths(new - old, first - old, second - first)
+        streak = self._streaks.get(key := (probe.fragment, probe.name))
         if from_old < _SMALL * update and next_step < _SMALL * update:
-            self._undone[probe.name] += 1
+            streak = self._streaks.setdefault(key, _Streak(new - old))
+            streak.length += 1
+            streak.num_proofs += _were_remembered(samples, streak.update)
+            streak.update = new - old
         elif from_old > 2 * _SMALL * update:
-            del self._undone[probe.name]
-        self._pause_steps = 0 if self._undone else min(self._pause_steps + 1, _MAX_PAUSE_STEPS)
+            self._streaks.pop(key, None)
+            streak = None
+        self._pause_steps = 0 if self._streaks else min(self._pause_steps + 1, _MAX_PAUSE_STEPS)
         self._steps_left = self._pause_steps
-        if self._undone[probe.name] >= _MAX_UNDONE:
+        if streak is None or streak.length < _MAX_UNDONE:
+            return
+        if streak.num_proofs >= _MIN_PROOFS:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"the training step undid {_MAX_UNDONE} updates of {probe.name!r} in a row, so "
@@ -97,3 +126,44 @@ class SurvivalCheck:
                 "check_updates=False",
                 tensor=probe.name,
             )
+        self._warn(
+            "the training step keeps reverting most of the fleet's updates. That is expected "
+            "if it normalizes, clips or prunes the weights. If it keeps its own copy of them, "
+            "give the Learner the optimizer, or name the copies with weight_copies=..."
+        )
+
+
+def _were_remembered(samples: Tensor, earlier: Tensor) -> bool:
+    """Whether a step has restored values that it could not have computed from the new ones.
+
+    A constraint needs no memory to put an element back to zero or to a bound, or to rescale rows.
+    Nor does it to revert the same direction every time: that of its own first change, around which
+    the fleet's momentum swings. The rest of an update would pass through a constraint.
+
+    Args:
+        samples: those of a `_Probe`, stacked: [4, ...].
+        earlier: the previous reverted update of the same elements.
+    """
+    old, _, first, second = samples
+    step = (second - first).abs()
+    reach = _FEW_STEPS * torch.maximum(step, step.square().mean().sqrt())
+    is_free = torch.stack([old, old - old.min(), old - old.max()]).abs().amin(dim=0) > reach
+    old, new, first, second = samples * is_free
+    rows = [dim for dim, size in enumerate(old.shape) if size >= _MIN_ROW]
+    rests = [_without(new - old, earlier * is_free), *(_without(old, new, dim) for dim in rows)]
+    from_old, next_step = _lengths(first - old, second - first)
+    return (
+        int(is_free.sum()) >= _MIN_ELEMENTS
+        and from_old <= _FEW_STEPS * next_step
+        and 2 * max(from_old, next_step) < min(_lengths(*rests))
+    )
+
+
+def _without(tensor: Tensor, direction: Tensor, dim: int | None = None) -> Tensor:
+    """Subtracts the closest multiple of a direction, separately for each row along ``dim``."""
+    scale = (tensor * direction).sum(dim, keepdim=True) / direction.square().sum(dim, keepdim=True)
+    return tensor - scale.nan_to_num() * direction
+
+
+def _lengths(*moves: Tensor) -> list[float]:
+    return [float(x.norm()) for x in moves]

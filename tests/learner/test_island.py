@@ -284,14 +284,20 @@ def test_buffers_that_only_other_ranks_hold_are_merged_and_exported(job, tmp_pat
     assert results[2][1]["of_ranks_1_and_2"] == [2 * num_steps] * 2
 
 
-def test_weights_loaded_after_joining_are_undone_and_reported_to_the_leader(job):
+@pytest.mark.parametrize("kind", ["stale", "strict"])
+def test_weights_loaded_after_joining_are_reported_and_undone_if_stale(job, kind):
     with synchronizer(quorum=2) as fleet:  # Nothing is merged, so the seed stays published.
-        job.run(cases.enter, "fsdp", {"address": fleet.address})
+        options = {"address": fleet.address, "check_updates": kind if kind == "strict" else True}
+        job.run(cases.enter_with_other_weights, "fsdp", options)
+        job.run(cases.leave)
+        job.run(cases.enter, "fsdp", options)
         published = agreed(job.run(cases.parameters))
         job.run(cases.step)
-        job.run(cases.load_other_weights)
+        job.run(
+            *(cases.load_first_weights, "fsdp") if kind == "stale" else [cases.load_other_weights]
+        )
         job.run(cases.step)
-        assert agreed(job.run(cases.parameters)) == published
+        assert (agreed(job.run(cases.parameters)) == published) == (kind != "unknown")
         fleet.wait(until(fleet.engine.deps.warnings.to_messages))
         [warning] = fleet.wait(fleet.status()).warnings
         job.run(cases.leave)

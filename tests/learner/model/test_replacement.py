@@ -1,12 +1,13 @@
-"""Weights that a script replaces after joining never reach the fleet."""
+"""A stale checkpoint never reaches the fleet, and every other change of the weights does."""
 
 import copy
 
 import pytest
 import torch
 
-from learner_client import Learner
-from tests.support.learner.learner_kit import descend, flat, make_model
+from learner_client import Learner, ModuleParameters, UsageError
+from tests.support.learner.learner_kit import descend, flat, make_learner, make_model, make_settings
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
 from tests.support.learner.served_synchronizer import served
 
 
@@ -52,10 +53,16 @@ def train(change, at, *, is_hooked=True, **options):
 
 
 @pytest.mark.parametrize("is_hooked", [True, False])
-@pytest.mark.parametrize("at", [[0], [5], [0, 40]])
+@pytest.mark.parametrize("at", [[0], [5], [0, 40], [3, 4]])
 @pytest.mark.parametrize("change", [load, copy_data, assign_data])
-def test_replaced_weights_are_restored_with_a_warning(change, at, is_hooked):
-    assert train(change, at, is_hooked=is_hooked) == (["WEIGHTS_REPLACED"] * len(at), True)
+def test_the_strict_check_undoes_every_replacement(change, at, is_hooked):
+    found = train(change, at, is_hooked=is_hooked, check_updates="strict")
+    assert found == (["WEIGHTS_REPLACED"] * len(at), True)
+
+
+@pytest.mark.parametrize("change", [load, copy_data, assign_data])
+def test_unknown_weights_are_kept(change):
+    assert not train(change, [0, 40])[1]
 
 
 @pytest.mark.parametrize("change", [swap_and_back, clip, lambda x: x.bfloat16().float()])
@@ -63,13 +70,178 @@ def test_ordinary_changes_between_steps_are_kept(change):
     assert train(change, [3]) == ([], False)
 
 
-def test_a_change_at_every_step_is_undone_only_once():
-    def add_noise(model):
-        for parameter in model.parameters():
-            parameter.data.add_(torch.randn_like(parameter))
-
-    assert train(add_noise, range(50)) == (["WEIGHTS_REPLACED"], False)
-
-
 def test_the_check_can_be_turned_off():
     assert train(load, [3], check_updates=False) == ([], False)
+
+
+def test_an_unknown_mode_is_refused():
+    with pytest.raises(UsageError, match="check_updates is 'undo'"):
+        ModuleParameters(make_model(), check_updates="undo")
+
+
+class Script:
+    """A loop in a fleet that updates on demand. Without fp32, it steps master weights."""
+
+    def __init__(self, dtype=torch.float32, *, is_flat=False, frozen=()):
+        self.model, self.service = make_model(dtype=dtype), ScriptedSynchronizer(make_settings())
+        for index in frozen:
+            self.model[index].requires_grad_(False)
+        trained = [x for x in self.model.parameters() if x.requires_grad]
+        self.masters, self.global_step = {}, 0
+        if dtype != torch.float32:
+            whole = flat(self.model).float()
+            views = zip(trained, whole.split([x.numel() for x in trained]), strict=True)
+            self.masters = {x: view if is_flat else view.clone() for x, view in views}
+            trained = [whole] if is_flat else list(self.masters.values())
+        self.optimizer = torch.optim.SGD(trained, 1e-3)
+        self.hooked = {} if is_flat else {"optimizer": self.optimizer, "tokens_per_step": 1}
+        self.learner = make_learner(
+            self.service, self.model, weight_copies=self.masters, **self.hooked
+        )
+
+    def step(self):
+        for tensor in self.optimizer.param_groups[0]["params"]:
+            tensor.grad = torch.randn_like(tensor)
+        self.optimizer.step()
+        for parameter, master in self.masters.items():
+            parameter.data.copy_(master.view_as(parameter))
+        if not self.hooked:
+            self.learner.step(num_tokens=1)
+
+    async def publish(self, fragments=range(4)):
+        for fragment in fragments:
+            self.global_step += 1
+            before, shape = (
+                self.learner.status.num_updates,
+                self.service.published[fragment][1].shape,
+            )
+            self.service.publish(fragment, self.global_step, torch.randn(shape) / 4)
+            await until(lambda before=before: self.learner.status.num_updates > before)
+
+    async def sync(self, num_steps=1):
+        await self.publish()
+        for _ in range(num_steps):
+            self.step()
+
+    def save(self, dtype=None):
+        return {name: x.to(dtype, copy=True) for name, x in self.model.state_dict().items()}
+
+    def load(self, state):
+        self.model.load_state_dict(state)
+        for parameter, master in self.masters.items():
+            master.copy_(parameter.detach().view_as(master))
+
+    def keeps_weights(self):
+        """Whether the next step starts from the present weights. Else it restores the fleet's."""
+        before = flat(self.model)
+        self.step()
+        after = flat(self.model)
+        if torch.allclose(after, before, atol=0.05):
+            return True
+        self.learner.adopt_published()
+        assert torch.equal(after, flat(self.model))
+        return False
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("saved_at", [0, 3, 150])
+@pytest.mark.parametrize(
+    ("dtype", "is_flat", "saved_as"),
+    [
+        (torch.float32, False, None),
+        (torch.float32, False, torch.bfloat16),
+        (torch.bfloat16, False, None),
+        (torch.bfloat16, True, None),
+        (torch.float16, False, None),
+    ],
+)
+async def test_a_stale_checkpoint_is_undone_every_time(dtype, is_flat, saved_as, saved_at, caplog):
+    script = Script(dtype, is_flat=is_flat)
+    async with script.learner:
+        await script.sync(saved_at)
+        stale = script.save(saved_as)
+        await script.sync(2)
+        for _ in range(2):
+            script.load(stale)
+            assert not script.keeps_weights()
+    assert caplog.text.count("WEIGHTS_REPLACED") == caplog.text.count("was restored") == 2
+
+
+@pytest.mark.asyncio
+async def test_the_weights_that_the_join_overwrote_are_stale():
+    first, late = Script(), Script()
+    async with first.learner:
+        await first.sync()
+    own = late.save()
+    late.learner = make_learner(first.service, late.model, **late.hooked)
+    async with late.learner:
+        late.load(own)
+        assert not late.keeps_weights()
+
+
+def renormalize(model, _):
+    for parameter in model.parameters():
+        parameter.data *= 3 / parameter.norm()
+
+
+def prune(model, _):
+    for parameter in model.parameters():
+        parameter.data *= parameter.abs() > parameter.abs().quantile(0.8)
+
+
+def rewind_and_prune(model, first):
+    """As in the search for a lottery ticket, the trained weights give the mask."""
+    prune(model, first)
+    model.load_state_dict({name: first[name] * (x != 0) for name, x in model.state_dict().items()})
+
+
+def reset_a_layer(model, first):
+    model[3].load_state_dict({"weight": first["3.weight"], "bias": first["3.bias"]})
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("spacing", [1, 40])
+@pytest.mark.parametrize("change", [renormalize, prune, rewind_and_prune, reset_a_layer])
+async def test_an_intended_change_is_kept_at_any_spacing(change, spacing, caplog):
+    script = Script()
+    async with script.learner:
+        first = script.save()
+        for _ in range(3):
+            await script.sync(spacing)
+            change(script.model, first)
+            assert script.keeps_weights()
+    assert "was restored" not in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_an_adapter_may_be_reset_once_it_is_merged_into_frozen_weights():
+    script = Script(frozen=[1])
+    async with script.learner:
+        first = script.save()
+        await script.sync()
+        script.load(first | {"1.weight": first["1.weight"] + 1})
+        assert script.keeps_weights()
+
+
+@pytest.mark.asyncio
+async def test_local_progress_may_be_loaded_again_after_evaluating_the_published_copy():
+    script = Script()
+    script.optimizer.param_groups[0]["lr"] = 0.01
+    async with script.learner:
+        await script.sync(100)
+        own = script.save()
+        script.learner.adopt_published()
+        script.load(own)
+        assert script.keeps_weights()
+
+
+@pytest.mark.asyncio
+async def test_a_step_may_be_taken_back_across_an_update_of_one_fragment():
+    script = Script()
+    async with script.learner:
+        await script.sync()
+        previous = script.save()
+        await script.publish([1])
+        script.step()
+        script.load(previous)
+        assert script.keeps_weights()
