@@ -37,6 +37,7 @@ from learner_client.config.settings import check_connections
 from learner_client.core.connection import Change, Event, State
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
+from learner_client.data.position import notes_of
 from learner_client.model.checks import check_not_capturing, check_single_process
 from learner_client.model.inner_state import InnerState
 from learner_client.model.module_buffers import buffers_of
@@ -129,6 +130,8 @@ class Learner(Batching):
         labels: key-value metadata for operators. The process id and host are added.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
+        exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
+            SIGTERM, so that the code after it does not take the training as complete.
         security: TLS and authentication settings.
         connections: TCP connections that carry a push or update of 4 MiB or more, at most 8. The
             default, 0, uses several only if the round trip takes 20 ms or longer.
@@ -185,6 +188,7 @@ class Learner(Batching):
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
+        exit_on_sigterm: bool = True,
         security: Security | None = None,
         connections: int | None = None,
         metrics_address: str | None = None,
@@ -209,6 +213,7 @@ class Learner(Batching):
         metrics_at = metrics_address or self._defaults.metrics_address
         self._monitor = Monitor(journal or self._defaults.journal, metrics_at, on_change, on_move)
         self._set_up_exchange(security)
+        self._termination.exits = exit_on_sigterm
         self._join_timeout_s, self._runtime = join_timeout_s, runtime
         self._hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
         self._schedule = GlobalSchedule(scheduler)
@@ -278,6 +283,10 @@ class Learner(Batching):
         if self._exchange.failure is not None:
             raise self._exchange.failure
         self._watchdog.on_step()
+        if self._probe.position is self._position:  # An island records its ranks' loaders.
+            for message in self._position.on_step(self.local_step + 1):
+                self._exchange.warn(Reason.DATA_NOT_RESUMED, message)
+            self._probe.loaders = notes_of(self.local_step + 1, [self._position.note])
         self._exchange.signals = self._probe.after_step()
         self._states.before_step()
         self._check_model()
@@ -311,6 +320,7 @@ class Learner(Batching):
         self._meter.add(inside_s=time.perf_counter() - began, loop_s=loop_s)
         if termination.is_requested():
             self._termination.end_loop()
+        self._probe.fingerprints.look_ahead()
 
     def _check_model(self) -> None:
         if self._model is None or self._exchange.layout is None:
@@ -375,11 +385,8 @@ class Learner(Batching):
         return total > 0 and self.global_step >= total
 
     @property
-    def draining(self) -> bool:
-        """True once an operator or SIGTERM has asked this learner to finish its step and leave."""
-        is_draining = self._exchange.connection.state is State.DRAINING
-        self._termination.is_noticed |= is_draining
-        return is_draining
+    def _is_draining(self) -> bool:
+        return self._exchange.connection.state is State.DRAINING
 
     @property
     def global_step(self) -> int:
@@ -498,6 +505,7 @@ class Learner(Batching):
         self._boundary.write_published()
         if isinstance(self._parameters, ModuleParameters):
             self._parameters.align_copies(is_final=self.finished)
+        self._has_adopted = True
         self._buffers.adopt(timeout_s if self._task is None else 0.0, is_finished=self.finished)
         return self.global_step
 
@@ -531,8 +539,11 @@ class Learner(Batching):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Leaves the run. Exceptions propagate."""
-        self.close(self._on_exit(kind, error))
+        """Leaves the run. Exceptions propagate, and see ``exit_on_sigterm``."""
+        is_cut_short = self._looks_complete(kind)
+        self.close(self._on_exit(None if is_cut_short else kind, error))
+        if is_cut_short:
+            self._termination.exit_unless_noticed()
 
     def close(self, reason: str = "done", timeout_s: float = _CLOSE_S) -> None:
         """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.
@@ -543,7 +554,7 @@ class Learner(Batching):
             return
         with self._resources, self.paused():
             self._hooks.remove()
-            self._probe.fingerprints.close()
+            self._probe.fingerprints.stop()
             self._buffers.before_leaving()
             self._states.save_at_stop(
                 lambda: self._model is not None and self._model.replacement.have_changed()
@@ -561,7 +572,7 @@ class Learner(Batching):
     def _leave(self, reason: str, timeout_s: float) -> None:
         assert self._worker is not None, "entered"
         was_training, self._is_training = self._is_training, False
-        draining = self.draining  # Leaving changes the state.
+        draining = self._is_draining  # Leaving changes the state.
         if termination.is_requested():
             # Launchers restart a terminated learner, but not one that an operator drained.
             reason, draining = "SIGTERM", False
@@ -651,6 +662,7 @@ class Learner(Batching):
         self._boundary.begin(saved, self.settings)
         self._buffers.begin(buffers, is_restored=saved is not None and not self.finished)
         self._states.begin(self._monitor.journal, is_finished=self.finished)
+        self._load_notes(self._granted().loaders, rank=0)
         if saved is not None:
             saved.published.clear()  # else they outlive the updates that replace them
             self._wake()

@@ -8,6 +8,14 @@ from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.openings import Opening
 
 
+class LoaderNotes(NamedTuple):
+    """The record of the script's data loaders after a local step, as two texts for each rank."""
+
+    local_step: int
+    starts: tuple[str, ...]
+    places: tuple[str, ...]
+
+
 class Signals(NamedTuple):
     """The newest observations of the training loop. Every report carries them.
 
@@ -15,11 +23,13 @@ class Signals(NamedTuple):
         learning_rate: the highest rate of the last step, if it is known.
         opening: that of this process, once it is known.
         first_opening: that of the learner's first process, if a checkpoint had it.
+        loaders: None if the script has given ``batches`` no loader.
     """
 
     learning_rate: float | None = None
     opening: Opening | None = None
     first_opening: Opening | None = None
+    loaders: LoaderNotes | None = None
 
 
 @frequent

@@ -1,150 +1,344 @@
-"""Repeats a data loader in a reproducible order, and skips batches without loading them."""
+"""Iterates over a script's own loader, epoch after epoch, and returns to a recorded place in it."""
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import itertools
-from collections.abc import Iterable, Iterator, Sequence, Sized
-from typing import Any, Generic, TypeVar
+import operator
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import (
-    BatchSampler,
-    DataLoader,
-    IterableDataset,
-    RandomSampler,
-    SubsetRandomSampler,
-    WeightedRandomSampler,
-)
+from torch.utils.data import BatchSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data import loaders
+from learner_client.data.draws import GLOBAL, Draws, Generators
 
 T = TypeVar("T")
+
+_NUM_PROBES: Final = 3
+"""The first batch is loaded this often, to tell random augmentation from other data."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EpochStart:
+    """How a loader began an epoch. It serves to recognize the loader and to repeat the order.
+
+    Attributes:
+        loader: see `loaders.describe`.
+        seeds: the seeds of its generators, and the script's ``shuffle_seed``.
+        shuffle_seed: the one in force for this epoch.
+        draws: see `Draws.states`.
+        size: samples in the first batch.
+        indices: checksum of their indices, if the loader is indexed.
+        values: checksums of the first batch.
+        row: checksums of its first row.
+    """
+
+    loader: str
+    seeds: list[int | None]
+    shuffle_seed: int | None
+    draws: dict[str, str]
+    size: int
+    indices: int = 0
+    values: list[int] = field(default_factory=list)
+    row: list[int] = field(default_factory=list)
+
+
+class Place(NamedTuple):
+    """An epoch from 0, the samples given in it, and the batches given in all epochs."""
+
+    epoch: int = 0
+    num_samples: int = 0
+    num_batches: int = 0
 
 
 class Epochs(Generic[T]):
     """The endless sequence of a loader's epochs. An iterator has only one.
 
     Args:
-        loader: any iterable. It is not changed, apart from calls of ``set_epoch``.
-        seed: with the epoch, determines the order of PyTorch's random samplers. None leaves the
-            order to the loader.
+        loader: any iterable. It keeps no change, apart from calls of ``set_epoch``.
+        shuffle_seed: with the epoch, it replaces the generator of PyTorch's random samplers.
 
     Attributes:
-        epoch: the current epoch, from 0.
+        place: the place after the last batch.
+        start: the beginning of that epoch; None before the first batch.
     """
 
-    def __init__(self, loader: Iterable[T], seed: int | None) -> None:
+    def __init__(self, loader: Iterable[T], shuffle_seed: int | None = None) -> None:
         self.loader: Any = loader
-        self.seed = seed
-        self.epoch = 0
-        self._seeking: _SeekingLoader | None = None
-        if isinstance(loader, DataLoader) and seed is not None and can_seek(loader):
-            self._seeking = _SeekingLoader(loader, seed)
+        self.is_indexed = loaders.is_indexed(loader)
+        self.description = loaders.describe(loader)
+        self.place = Place()
+        self.start: EpochStart | None = None
+        self._shuffle_seed = shuffle_seed
+        self._generators = Generators(loader)
+        self.seeds = [*self._generators.seeds, shuffle_seed]
+        self._rest: Iterator[tuple[T, int]] | None = None
+        """The current epoch's further batches, each with its number of samples."""
+        self._before_attempt: dict[str, bytes] = {}
 
-    def from_batch(self, start: int) -> Iterator[T]:
-        """Returns the batches from number ``start``, counted over all epochs."""
-        if isinstance(self.loader, Iterator):
-            return itertools.islice(self.loader, start, None)
-        if length := _length_of(self.loader):
-            return self.from_epoch(*divmod(start, length))
-        return itertools.islice(self.from_epoch(0), start, None)
+    def __iter__(self) -> Iterator[T]:
+        return self
 
-    def from_epoch(self, first: int, skip: int = 0) -> Iterator[T]:
-        """Yields the batches from number ``skip`` of an epoch.
+    def __next__(self) -> T:
+        """Returns the next batch. Raises ``CONFIG_INVALID`` if the loader is empty."""
+        for _ in range(2):
+            if self._rest is None:
+                self._rest = self._begin(self._shuffle_seed, {})
+            epoch, num_samples, num_batches = self.place
+            for batch, size in self._rest:
+                self.place = Place(epoch, num_samples + size, num_batches + 1)
+                return batch
+            if isinstance(self.loader, Iterator):
+                raise StopIteration
+            self.place, self._rest = Place(epoch + 1, 0, num_batches), None
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            "a pass over the loader gave no batch; check its data and drop_last",
+        )
 
-        Raises:
-            UsageError: ``CONFIG_INVALID`` if the loader is empty.
+    def close(self) -> None:
+        """Releases the loader's iterator, which ends its workers."""
+        self._rest = None
+
+    def skip(self, num_batches: int, draws: Mapping[str, str], shuffle_seed: int | None) -> None:
+        """Begins after a number of batches, counted over all epochs.
+
+        Args:
+            num_batches: the batches to skip.
+            draws: the `EpochStart.draws` of the epoch in which they end, if those are known.
+            shuffle_seed: the one for that epoch.
         """
-        for epoch in itertools.count(first):
-            self.epoch = epoch
-            for part in _parts_of(self.loader):
-                if set_epoch := getattr(part, "set_epoch", None):
-                    set_epoch(epoch)
-            is_empty = True
-            for batch in self._one_epoch(skip if epoch == first else 0):
-                is_empty = False
-                yield batch
-            # The first epoch may be empty if the loader was restored at the end of an epoch.
-            if is_empty and epoch > first:
-                raise UsageError(
-                    Reason.CONFIG_INVALID,
-                    "a pass over the loader gave no batch; check its data and drop_last",
-                )
+        epoch, num_left = self.epoch_after(num_batches)
+        self.place = Place(epoch, 0, num_batches - num_left)
+        self._rest = self._begin(shuffle_seed, draws, num_left if self.is_indexed else 0)
+        deque(itertools.islice(self, num_batches - self.place.num_batches), maxlen=0)
 
-    def _one_epoch(self, skip: int) -> Iterable[T]:
-        if self._seeking is not None:
-            return self._seeking.at(self.epoch, skip)
-        return itertools.islice(self.loader, skip, None)
+    def epoch_after(self, num_batches: int) -> tuple[int, int]:
+        """Divides batches into whole epochs and a rest. Without a length, all are the rest."""
+        length = 0 if isinstance(self.loader, Iterator) else loaders.length_of(self.loader)
+        return divmod(num_batches, length) if length else (0, num_batches)
+
+    # -- resuming: `verify`, and then either `advance` or `give_up` ----------------------------
+
+    def verify(self, start: EpochStart, place: Place) -> bool:
+        """Begins the epoch of ``place`` as recorded, and returns whether it begins as it did."""
+        self._before_attempt = self._generators.states()
+        if self.is_indexed:
+            with self._generators.sparing_global():
+                return self._seek(start, place)
+        if self._rest is None or place.epoch != self.place.epoch:
+            self.place = Place(place.epoch)
+            self._rest = self._begin(start.shuffle_seed, start.draws)
+        if (now := self.start) is None:
+            return False
+        if now.size != start.size:
+            return bool(start.row) and now.row == start.row
+        return bool(start.values) and now.values == start.values
+
+    def give_up(self) -> None:
+        """Undoes `verify`. A stream goes on with its first epoch, which it may not repeat."""
+        if self.is_indexed or self.place.epoch:
+            self._generators.load(self._before_attempt)
+            self.rewind()
+
+    def rewind(self) -> None:
+        """Forgets the place, so that the loader is started again."""
+        self.place, self.start, self._rest = Place(), None, None
+
+    def load(self, state: object, place: Place) -> None:
+        """Gives the loader a result of its ``state_dict``, which was taken at ``place``."""
+        self.loader.load_state_dict(state)
+        self.place, self._rest = place, None
+
+    def advance(self, start: EpochStart, place: Place) -> None:
+        """Loads and drops the batches up to ``place``. An indexed loader is there already."""
+        first, size = self.place, self._batch_size()
+        with self._generators.sparing_global(), contextlib.suppress(StopIteration):
+            while not self.is_indexed and (self.place[0], self.place[1] + size) <= place[:2]:
+                next(self)
+        self.place = self.place._replace(num_batches=max(first.num_batches, place.num_batches))
+        if self.place.epoch == place.epoch:
+            self.start = replace(start, seeds=self.seeds)
+
+    def _seek(self, start: EpochStart, place: Place) -> bool:
+        loader, sampler = self.loader, self._sampler()
+        is_regrouped = type(sampler) is BatchSampler
+        is_batched = loader.batch_sampler is not None and not is_regrouped
+        self._pass_epochs(place.epoch)
+        with self._shuffled(start.shuffle_seed, place.epoch):
+            source = sampler.sampler if is_regrouped else sampler
+            items, copy = itertools.tee(_begun(source, Draws(self._generators, start.draws)))
+            samples = itertools.chain.from_iterable(copy) if is_batched else copy
+            first = list(itertools.islice(samples, start.size))
+        del samples, copy  # Otherwise they would keep all skipped indices.
+        if loaders.checksum(first) != start.indices:
+            return False
+        rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
+        probes = [first[0] if loader.batch_sampler is None else first] * _NUM_PROBES
+        tap = _Tap(itertools.chain(probes, _grouped(rest, sampler) if is_regrouped else rest))
+        # The workers' seed must not come from a generator that the script has already paid for it.
+        seeds = torch.Generator(torch.get_default_device())
+        seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
+        with loaders.swapped(loader, generator=seeds):
+            self._rest = tap.load(loader)
+        loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, _NUM_PROBES)]
+        self.place = place._replace(num_samples=num_skipped)
+        columns = zip(start.values, *loaded, strict=False)
+        return all(recorded == now[0] or len(set(now)) > 1 for recorded, *now in columns)
+
+    def _pass_epochs(self, epoch: int) -> None:
+        """Sets the epoch. A sampler that counts by itself runs through the earlier ones."""
+        parts = [x for x in loaders.parts_of(self.loader)[1:] if x is not self.loader.dataset]
+        is_custom = any(not type(x).__module__.startswith("torch.") for x in parts)
+        if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
+            for _ in range(epoch):
+                deque(self._sampler(), maxlen=0)
+        loaders.set_epoch(self.loader, epoch)
+
+    # -- one epoch -----------------------------------------------------------------------------
+
+    def _begin(
+        self, shuffle_seed: int | None, known: Mapping[str, str], num_skipped: int = 0
+    ) -> Iterator[tuple[T, int]]:
+        """Starts the current epoch, records how it begins, and returns its batches."""
+        epoch, num_samples, num_batches = self.place
+        loaders.set_epoch(self.loader, epoch)
+        draws = Draws(self._generators, known)
+        tap = _Tap(self._sampler() if self.is_indexed else (), draws, num_skipped)
+        watching = contextlib.nullcontext() if self.is_indexed else draws.watching()
+        with self._shuffled(shuffle_seed, epoch), watching:
+            rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
+            head = list(itertools.islice(rest, 1))
+        if head and not num_samples:  # A loader that was given its state begins in mid-epoch.
+            batch, size = (None, 0) if num_skipped else head[0]
+            self.start = EpochStart(
+                loader=self.description,
+                seeds=self.seeds,
+                shuffle_seed=shuffle_seed,
+                draws=draws.states,
+                size=len(tap.first) or size,
+                indices=loaders.checksum(tap.first),
+                values=loaders.checksums(batch),
+                row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
+            )
+        self.place = Place(epoch, num_samples + tap.num_skipped_samples, num_batches + num_skipped)
+        return itertools.chain(iter(head), rest)
+
+    @property
+    def is_shuffled_globally(self) -> bool:
+        """Whether the order of the current epoch came from a global generator."""
+        return self.start is not None and any(name in GLOBAL for name in self.start.draws)
+
+    @contextlib.contextmanager
+    def _shuffled(self, seed: int | None, epoch: int) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for part in () if seed is None else loaders.parts_of(self.loader):
+                if type(part) in (RandomSampler, SubsetRandomSampler, WeightedRandomSampler):
+                    generator = torch.Generator(torch.get_default_device())
+                    generator.manual_seed(hash((seed, epoch)))
+                    stack.enter_context(loaders.swapped(part, generator=generator))
+            yield
+
+    def _sampler(self) -> Any:  # noqa: ANN401 - any iterable is a sampler
+        return getattr(self.loader, _sampler_name(self.loader))
+
+    def _sized(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
+        return ((batch, self._batch_size()) for batch in batches)
+
+    def _batch_size(self) -> int:
+        """Returns the samples per batch that the loader states, or else 1."""
+        size = getattr(self.loader, "batch_size", None)
+        return size if isinstance(size, int) and size > 0 else 1
 
 
-def has_state(loader: object) -> bool:
-    """Whether a loader saves its own position, as a ``StatefulDataLoader`` does."""
-    # Accelerate's loaders have these methods even if they cannot work.
-    is_enabled = getattr(loader, "use_stateful_dataloader", True)
-    has_methods = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-    return is_enabled and has_methods and not isinstance(loader, Iterator)
+class _Tap:
+    """Stands between a ``DataLoader`` and its sampler for one epoch, and counts the indices.
 
+    Args:
+        sampler: gives the indices of each batch.
+        draws: watches the sampler's beginning.
+        num_skipped: batches that the loader does not get.
 
-def can_seek(loader: object) -> bool:
-    """Whether skipping loads nothing, and no part of the loader keeps a position of its own."""
-    if not isinstance(loader, DataLoader):
-        return isinstance(loader, Sequence | torch.Tensor)
-    return (
-        type(loader).__iter__ is DataLoader.__iter__
-        and not isinstance(loader.dataset, IterableDataset)
-        and _length_of(loader) > 0
-        and not any(map(has_state, _parts_of(loader)))
-    )
+    Attributes:
+        first: the indices of the first batch.
+    """
 
+    def __init__(
+        self, sampler: Iterable[Any], draws: Draws | None = None, num_skipped: int = 0
+    ) -> None:
+        self._sampler, self._draws, self._num_skipped = sampler, draws, num_skipped
+        self._sizes: deque[int] = deque()
+        self._is_batched = False
+        self.first: list[Any] = []
+        self.num_skipped_samples = 0
 
-class _SeekingLoader:
-    """A shallow copy of a ``DataLoader``, for which this object is the sampler of indices."""
-
-    def __init__(self, loader: DataLoader[Any], seed: int) -> None:
-        self._seed = seed
-        self._epoch = self._skip = 0
-        self._order = torch.Generator(torch.get_default_device())
-        self._worker_seeds = torch.Generator(torch.get_default_device())
-        name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        self._sampler = getattr(loader, name)
-        self._loader = copy.copy(loader)
-        # A DataLoader refuses the assignment of a sampler. With its own generator, starting in the
-        # middle of an epoch does not advance the global one.
-        vars(self._loader).update({name: self, "generator": self._worker_seeds, "_iterator": None})
-
-    def at(self, epoch: int, skip: int) -> DataLoader[Any]:
-        """Returns the loader for an epoch without its first ``skip`` batches."""
-        self._epoch, self._skip = epoch, skip
-        self._worker_seeds.manual_seed(hash((self._seed, epoch, skip)))
-        return self._loader
+    def load(self, loader: Any) -> Iterator[tuple[Any, int]]:  # noqa: ANN401 - private members
+        """Starts the loader, and returns each batch with its number of samples."""
+        self._is_batched = loader.batch_sampler is not None
+        if loader._iterator is not None:  # Persistent workers keep their iterator.
+            loader._iterator._index_sampler = self
+        with loaders.swapped(loader, **{_sampler_name(loader): self}):
+            batches = iter(loader)
+        batches._index_sampler = loader._index_sampler
+        # The script may restart persistent workers in between, for example to evaluate.
+        return ((batch, self._sizes.popleft() if self._sizes else 0) for batch in batches)
 
     def __iter__(self) -> Iterator[Any]:
-        self._order.manual_seed(hash((self._seed, self._epoch)))
-        yield from itertools.islice(self._seeded(self._sampler), self._skip, None)
+        draws = self._draws
+        return self._counted(iter(self._sampler) if draws is None else _begun(self._sampler, draws))
 
-    def __len__(self) -> int:
-        return len(self._sampler) - self._skip
-
-    def _seeded(self, sampler: Any) -> Any:  # noqa: ANN401 - any iterable is a sampler
-        if type(sampler) in (RandomSampler, SubsetRandomSampler, WeightedRandomSampler):
-            sampler = copy.copy(sampler)
-            sampler.generator = self._order
-        elif type(sampler) is BatchSampler:
-            sampler = copy.copy(sampler)
-            sampler.sampler = self._seeded(sampler.sampler)
-        return sampler
-
-
-def _parts_of(loader: object) -> list[object]:
-    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-    return [loader, *parts, getattr(parts[-1], "sampler", None)]
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for number, indices in enumerate(batches):
+            size = operator.length_hint(indices, 1) if self._is_batched else 1
+            if not number:
+                is_listed = self._is_batched and not isinstance(indices, Iterator)
+                self.first = list(indices) if is_listed else [indices]
+            if number < self._num_skipped:
+                self.num_skipped_samples += size
+            else:
+                self._sizes.append(size)
+                yield indices
 
 
-def _length_of(loader: object) -> int:
-    """Returns the batches per epoch, or 0 if that is unknown."""
-    with contextlib.suppress(TypeError):  # A DataLoader over a stream has __len__, but it raises.
-        if isinstance(loader, Sized):
-            return len(loader)
-    return 0
+def _sampler_name(loader: Any) -> str:  # noqa: ANN401 - a DataLoader
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+
+
+def _begun(sampler: Iterable[Any], draws: Draws) -> Iterator[Any]:
+    """Iterates over a sampler, which shuffles either at once or when it is first asked."""
+    draws.states.clear()  # A loader with workers discards its first iterator.
+    with draws.watching():
+        items = iter(sampler)
+
+    def head() -> Iterator[Any]:
+        with draws.watching():
+            first = list(itertools.islice(items, 1))
+        yield from first
+
+    return itertools.chain(head(), items)
+
+
+def _after(
+    items: Iterator[Any], num_samples: int, *, is_batched: bool
+) -> tuple[Iterator[Any], int]:
+    """Skips samples, or as many whole batches as they fill. Also returns the samples skipped."""
+    if not is_batched:
+        deque(itertools.islice(items, num_samples), maxlen=0)
+        return items, num_samples
+    num_skipped = 0
+    for batch in items:
+        if num_skipped + len(batch) > num_samples:
+            return itertools.chain([batch], items), num_skipped
+        num_skipped += len(batch)
+    return items, num_skipped
+
+
+def _grouped(indices: Iterator[Any], sampler: BatchSampler) -> Iterator[list[Any]]:
+    while batch := list(itertools.islice(indices, sampler.batch_size)):
+        if len(batch) == sampler.batch_size or not sampler.drop_last:
+            yield batch

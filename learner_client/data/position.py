@@ -1,108 +1,337 @@
-"""The position of ``batches`` in its loader, which a restarted learner continues from."""
+"""Records where a script is in each of its loaders, and continues there after a restart.
+
+The record is taken at every inner step. It goes into the learner's checkpoints, and with each
+report to the leader, which returns it at the next join. A loader is skipped only after it has shown
+the recorded beginning again.
+"""
 
 from __future__ import annotations
 
-import hashlib
+import itertools
+import json
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, TypeVar
-
-import torch
+import weakref
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from decoupled_diloco.values.openings import Opening
-from learner_client.data.epochs import Epochs, can_seek, has_state
+from learner_client.core.reports import LoaderNotes
+from learner_client.data import loaders
+from learner_client.data.epochs import Epochs, EpochStart, Place
 
 _LOG: Final = logging.getLogger("learner_client")
 
 T = TypeVar("T")
 
-_CHOSEN_SEEDS: Final = 1 << 32
-"""Scripts choose seeds below this. Without one, PyTorch draws a far larger seed at each start."""
+_MAX_UNCLAIMED: Final = 4
+"""Marks that are kept for loaders that this process has not opened, such as a later stage's."""
+_MANY_BATCHES: Final = 32
+"""No loop takes this many batches without a step because of a ``GradScaler``."""
+
+
+class Note(NamedTuple):
+    """One rank's record as JSON, in a part that changes per epoch and one that changes per step."""
+
+    starts: str = "[]"
+    places: str = "[]"
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """A place in a loader. ``state`` is a result of its ``state_dict``, with the place of that."""
+
+    start: EpochStart
+    place: Place
+    state: tuple[Any, Place] | None = None
+
+
+class Reader(Generic[T]):
+    """One call of ``batches``.
+
+    Attributes:
+        start: the number of batches that the script asked to skip, if it did.
+        mark: the mark at which it resumed.
+        num_given: batches since the last inner step.
+        num_steps: inner steps that took batches from it.
+    """
+
+    def __init__(self, loader: Iterable[T], start: int | None, shuffle_seed: int | None) -> None:
+        self.epochs = Epochs(loader, shuffle_seed)
+        self.start, self.shuffle_seed = start, shuffle_seed
+        self.mark: Mark | None = None
+        self.num_given = self.num_steps = 0
+        self.is_closed = False
+
+    def fits(self, mark: Mark) -> bool:
+        """Whether a mark is of this loader. If so, `resume` or ``give_up`` must follow."""
+        epochs = self.epochs
+        if mark.start.loader != epochs.description:
+            return False
+        if mark.state is not None and loaders.has_state(epochs.loader):
+            return True  # The state includes the loader's generators.
+        if mark.start.seeds != epochs.seeds:
+            return False
+        if not (is_same := epochs.verify(mark.start, mark.place)):
+            epochs.give_up()
+        return is_same
+
+    def resume(self, mark: Mark) -> None:
+        """Goes to a mark that `fits`."""
+        if mark.state is not None and loaders.has_state(self.epochs.loader):
+            self.epochs.load(*mark.state)
+        self.epochs.advance(mark.start, mark.place)
 
 
 class DataPosition:
-    """Counts the batches of a learner's first loader. Checkpoints include it.
-
-    Args:
-        local_step: returns the learner's local step.
+    """The position of one process in all loaders that its script gives to ``batches``.
 
     Attributes:
         first_opening: the first batches of the learner's first process, with or without a loader.
+        note: the record as of the last inner step.
     """
 
-    def __init__(self, local_step: Callable[[], int]) -> None:
+    def __init__(self) -> None:
         self.first_opening: Opening | None = None
-        self._local_step = local_step
-        self._epochs: Epochs[Any] | None = None
-        self._saved: dict[str, Any] = {}
-        self._num_batches = 0
+        self.note = Note()
+        self._local_step = 0
+        """The local step of the record."""
+        self._unclaimed: list[Mark] = []
+        self._recorded: list[tuple[Mark, Any]] = []
+        """The marks of the last inner step, each with its reader's `Epochs`."""
+        self._starts: list[EpochStart] = []
+        self._of_0_3_0: dict[str, Any] = {}
+        self._waiting: weakref.WeakValueDictionary[int, Reader[Any]] = weakref.WeakValueDictionary()
+        self._numbers = itertools.count()
+        self._open: list[Reader[Any]] = []
+        self._has_stepped = False
+        self._resumes_at: int | None = None
+        """The local step from which loaders resume, until this process takes its first step."""
 
-    def batches(
-        self, loader: Iterable[T], start: int | None, *, shard: int, rank: int
-    ) -> Iterator[T]:
-        """Returns the batches of all epochs, from number ``start`` or else from this position."""
-        if self._epochs is not None:  # A further loader, such as one for validation.
-            seed = None if start is None else _seed_of(loader, shard, rank)
-            return Epochs(loader, seed).from_batch(start or 0)
-        self._epochs = Epochs(loader, self._saved.get("seed", _seed_of(loader, shard, rank)))
-        if start is not None:
-            return self._counted(self._epochs.from_batch(start), start)
-        if "loader" in self._saved and has_state(loader):
-            self._epochs.loader.load_state_dict(self._saved.pop("loader"))
-            return self._counted(self._epochs.from_epoch(self._saved["epoch"]), 0)
-        return self._resumed(self._epochs) if can_seek(loader) else self._epochs.from_batch(0)
+    def add(self, loader: Iterable[T], start: int | None, shuffle_seed: int | None) -> Reader[T]:
+        """Registers a call of ``batches``, without starting its loader."""
+        reader = self._waiting[next(self._numbers)] = Reader(loader, start, shuffle_seed)
+        return reader
+
+    def begin(self, reader: Reader[T], local_step: int, *, may_resume: bool) -> None:
+        """Takes a reader to its ``start``, or to where an earlier process was."""
+        if reader.start:
+            self._skip(reader, reader.start)
+        elif may_resume and reader.start is None and reader in self._waiting.values():
+            self._resume_waiting(local_step)
+        if reader not in self._open:
+            self._open.append(reader)
+
+    def read(self, reader: Reader[T]) -> Generator[T, None, None]:
+        """Yields the batches of a reader that has begun."""
+        try:
+            for batch in reader.epochs:
+                reader.num_given += 1
+                yield batch
+                self._undo_second_skip(reader)
+        finally:
+            reader.epochs.close()
+            # A loader with a state keeps its place from call to call, so it may feed this step.
+            reader.is_closed = True
+            if not loaders.has_state(reader.epochs.loader):
+                self._open.remove(reader)
+                if reader.mark is not None and not reader.num_steps:  # It served an evaluation.
+                    self._unclaimed.insert(0, reader.mark)
+
+    def on_step(self, local_step: int) -> list[str]:
+        """Records the loaders that feed the training, at the end of the step with this number.
+
+        Returns:
+            Warnings about the data after a restart. Only a process's first step has any.
+        """
+        warnings = [] if self._resumes_at is None else self._warnings(self._resumes_at)
+        self._local_step, self._resumes_at, self._of_0_3_0 = local_step, None, {}
+        self._recorded, self._has_stepped = [], True
+        for reader in self._open:
+            reader.num_steps += bool(reader.num_given)
+            # An evaluation's iterator may be left open, but serves no later step.
+            is_feeding = reader.num_given or reader.num_steps > 1 or reader.mark is not None
+            if is_feeding and (start := reader.epochs.start) is not None:
+                self._recorded.append((Mark(start, reader.epochs.place), reader.epochs))
+            reader.num_given = 0
+        self._open = [x for x in self._open if not x.is_closed]
+        self._take_note()
+        return warnings
+
+    # -- saving ----------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the position, with the loader's own state if it has one."""
+        """Returns the record, with the state of each loader that has one."""
+        states = [
+            (x.loader.state_dict(), x.place) if loaders.has_state(x.loader) else None
+            for _, x in self._recorded
+        ] + [mark.state for mark in self._unclaimed[:_MAX_UNCLAIMED]]
+        self._take_note()
+        state = self.note._asdict() | {
+            "local_step": self._local_step,
+            "states": [x and [x[0], list(x[1])] for x in states],
+        }
         opening = {} if self.first_opening is None else {"opening": list(self.first_opening)}
-        if (epochs := self._epochs) is None:
-            return self._saved | opening
-        state = {"seed": epochs.seed, "epoch": epochs.epoch, "batches": self._num_batches}
-        loader = {"loader": epochs.loader.state_dict()} if has_state(epochs.loader) else {}
-        return state | loader | opening | {"local_step": self._local_step()}
+        return (self._of_0_3_0 or state) | opening
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Sets the position that the first call of `batches` continues from."""
-        self._saved = dict(state)
-        if "opening" in self._saved:
-            self.first_opening = Opening(*self._saved.pop("opening"))
+        """Takes the record of a checkpoint."""
+        if "opening" in state:
+            self.first_opening = Opening(*state["opening"])
+        self._local_step = state.get("local_step", 0)
+        if "starts" not in state:
+            self._of_0_3_0 = dict(state) if "batches" in state else {}
+            return
+        marks = _marks_in(Note(state["starts"], state["places"]))
+        self._unclaimed = [
+            replace(mark, state=saved and (saved[0], Place(*saved[1])))
+            for mark, saved in zip(marks, state["states"], strict=True)
+        ]
 
     def forget_loader_state(self) -> None:
-        """Keeps only the count of batches, because the rest was saved by another rank."""
-        self._saved.pop("loader", None)
-        self._saved.pop("seed", None)
+        """Drops the loaders' own states, because another rank saved them."""
+        self._unclaimed = [replace(mark, state=None) for mark in self._unclaimed]
+        for name in ("loader", "seed"):
+            self._of_0_3_0.pop(name, None)
 
-    def _resumed(self, epochs: Epochs[T]) -> Iterator[T]:
-        """Continues after the saved batches, and after those of the steps that followed them."""
-        first_step = self._local_step()
-        num_unsaved = max(first_step - self._saved.get("local_step", 0), 0)
-        start = self._saved.get("batches", 0) + num_unsaved
-        if start:  # A warning, because a script that has not set up logging shows nothing less.
-            _LOG.warning(
-                "batches() continues after the data of %d inner steps; if the script skips that "
-                "data by itself, pass start=0",
-                first_step,
+    def load_note(self, local_step: int, note: Note) -> None:
+        """Takes the record that the leader kept, if it is newer than the checkpoint's."""
+        if local_step <= self._local_step:
+            return
+        try:
+            marks = _marks_in(note)
+        except (ValueError, TypeError):  # A later release wrote it.
+            return
+        older, self._unclaimed = self._unclaimed, []
+        self._local_step, self._of_0_3_0 = local_step, {}
+        for mark in marks:
+            same = next((x for x in older if x.start.loader == mark.start.loader), None)
+            older = [x for x in older if x is not same]
+            is_earlier = same and same.state and same.state[1] <= mark.place
+            self._unclaimed.append(replace(mark, state=same.state) if same and is_earlier else mark)
+
+    def _take_note(self) -> None:
+        marks = [mark for mark, _ in self._recorded] + self._unclaimed[:_MAX_UNCLAIMED]
+        starts, text = [x.start for x in marks], self.note.starts
+        if starts != self._starts:
+            self._starts, text = starts, json.dumps([asdict(x) for x in starts])
+        self.note = Note(text, str([list(x.place) for x in marks]))
+
+    # -- resuming --------------------------------------------------------------------------
+
+    def _resume_waiting(self, local_step: int) -> None:
+        """Resumes all readers that have not begun, since those of a ``zip`` must do so together."""
+        readers = [x for x in self._waiting.values() if x.start is None]
+        self._waiting.clear()
+        if local_step and not self._has_stepped:
+            self._resumes_at = local_step
+        if self._of_0_3_0:
+            self._resume_as_0_3_0(readers, local_step)
+            return
+        found: dict[Reader[Any], Mark] = {}
+        for reader in readers:
+            if (mark := next(filter(reader.fits, self._unclaimed), None)) is not None:
+                found[reader] = mark
+                self._unclaimed.remove(mark)
+        # Loaders that gave equally many batches were read in step, and must stay so.
+        behind = {x.place.num_batches for x in self._unclaimed if len(found) < len(readers)}
+        for reader, mark in reversed(found.items()):
+            if mark.place.num_batches in behind:
+                reader.epochs.give_up()
+                self._unclaimed.insert(0, mark)
+            else:
+                reader.mark = mark
+        resumed = {x: mark for x, mark in found.items() if x.mark is not None}
+        self._open += readers
+        for reader, mark in resumed.items():
+            _LOG.warning(  # A script that has not set up logging shows nothing less.
+                "batches() continues %s after %d batches%s; to begin anew, pass start=0",
+                mark.start.loader,
+                mark.place.num_batches,
+                "" if reader.epochs.is_indexed or mark.state else ", which it loads and drops",
             )
-        batches = self._counted(epochs.from_batch(start), start)
-        while num_unsaved and self._local_step() == first_step:
-            yield next(batches)
-        # Only the first step shows how many batches a step accumulates.
-        if num_unsaved and (per_step := self._num_batches - start) > 1:
-            start += num_unsaved * (per_step - 1)
-            batches = self._counted(epochs.from_batch(start + per_step), start + per_step)
-        yield from batches
+            reader.resume(mark)
+        for reader, mark in resumed.items():  # A loader's own state may be past its mark.
+            peers = (x for x in resumed if resumed[x].place.num_batches == mark.place.num_batches)
+            furthest = max(x.epochs.place.num_batches for x in peers)
+            while reader.epochs.place.num_batches < furthest:
+                next(reader.epochs)
 
-    def _counted(self, batches: Iterator[T], start: int) -> Iterator[T]:
-        for number, batch in enumerate(batches, start + 1):
-            self._num_batches = number
-            yield batch
+    def _resume_as_0_3_0(self, readers: Sequence[Reader[Any]], local_step: int) -> None:
+        """Continues by the count that 0.3.0 kept of its first loader, in that epoch's order."""
+        saved, self._of_0_3_0, self._resumes_at = self._of_0_3_0, {}, None
+        count = saved["batches"] + max(local_step - saved["local_step"], 0)
+        _LOG.warning("batches() continues after %d batches; to begin anew, pass start=0", count)
+        first = readers[0].epochs
+        if "loader" in saved and loaders.has_state(first.loader):
+            first.load(saved["loader"], Place(saved["epoch"]))
+        elif saved["batches"]:
+            first.skip(count, {}, saved.get("seed", readers[0].shuffle_seed))
+            for other in readers[1:]:
+                if loaders.length_of(other.epochs.loader) == loaders.length_of(first.loader) > 0:
+                    other.epochs.skip(count, {}, other.shuffle_seed)
+
+    def _skip(self, reader: Reader[Any], num_batches: int) -> None:
+        """Skips as the script asks, in the order that the epoch had before, if that is recorded."""
+        epochs = reader.epochs
+        epoch, num_left = epochs.epoch_after(num_batches)
+        wanted = epochs.description, epochs.seeds, epoch
+        known = [
+            x for x in self._unclaimed if (x.start.loader, x.start.seeds, x.place[0]) == wanted
+        ]
+        draws = known[0].start.draws if known else {}
+        self._unclaimed = [x for x in self._unclaimed if not known or x is not known[0]]
+        epochs.skip(num_batches, draws, self._of_0_3_0.get("seed", reader.shuffle_seed))
+        if num_left and not known and epochs.is_indexed and epochs.is_shuffled_globally:
+            _LOG.warning(
+                "batches() skips %d batches of an order that is drawn anew, so this epoch may "
+                "repeat samples; pass shuffle_seed=learner.shard for an order that recurs",
+                num_left,
+            )
+
+    def _undo_second_skip(self, reader: Reader[Any]) -> None:
+        """Returns to the mark if the script has just dropped as many batches as were skipped."""
+        mark, local_step = reader.mark, self._resumes_at
+        if (
+            mark is not None
+            and local_step is not None
+            and reader.num_given == mark.place.num_batches >= max(local_step, _MANY_BATCHES)
+            and not isinstance(reader.epochs.loader, Iterator)
+        ):
+            reader.epochs.rewind()
+            reader.num_given = 0
+            if reader.fits(mark):
+                reader.resume(mark)
+
+    def _warnings(self, local_step: int) -> list[str]:
+        found = ", ".join(
+            f"{x.start.loader} after {x.place.num_batches} batches" for x in self._unclaimed
+        )
+        warnings = []
+        for reader in self._open:
+            if reader.start is not None or loaders.follows_local_step(reader.epochs.loader):
+                continue
+            if reader.mark is None and reader.num_given:
+                why = f"it does not match the record ({found})" if found else "no record is left"
+                warnings.append(
+                    f"after {local_step} inner steps, {reader.epochs.description} begins at its "
+                    f"first batch, because {why}. Pass start=0 to batches() if that is right, or "
+                    "start=learner.local_step times the batches per step to skip anyway"
+                )
+            elif reader.num_given > max(local_step, _MANY_BATCHES):
+                warnings.append(
+                    f"the script took {reader.num_given} batches before its first step, although "
+                    "batches() had resumed; if the script skips data by itself, pass start=0"
+                )
+        return warnings
 
 
-def _seed_of(loader: object, shard: int, rank: int) -> int:
-    """Returns a shuffle seed that follows the script's seed, and is the same after a restart."""
-    generator = getattr(getattr(loader, "sampler", None), "generator", None)
-    own = generator.initial_seed() if isinstance(generator, torch.Generator) else None
-    seed = torch.initial_seed() if own is None else own
-    # Ranks with one seed keep one order, as tensor parallelism needs.
-    text = f"{shard} seed {seed}" if own is not None or seed < _CHOSEN_SEEDS else f"{shard} {rank}"
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:7])
+def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
+    """Joins the notes of all ranks for a report. Returns None if none of them has a loader."""
+    starts, places = zip(*notes, strict=True)
+    return LoaderNotes(local_step, starts, places) if any(x != Note() for x in notes) else None
+
+
+def _marks_in(note: Note) -> list[Mark]:
+    pairs = zip(json.loads(note.starts), json.loads(note.places), strict=True)
+    return [Mark(EpochStart(**start), Place(*place)) for start, place in pairs]

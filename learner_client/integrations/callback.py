@@ -18,6 +18,7 @@ from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
 from learner_client.config.environment import read_environment
+from learner_client.core.connection import State
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
@@ -183,7 +184,8 @@ class LearnerCallback:
         """
         learner = self.learner
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
-        is_over = learner.finished or learner.draining
+        # Reading `draining` would declare that the script can tell a stop from the end.
+        is_over = learner.finished or learner.status.state is State.DRAINING
         if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
             learner.adopt_published()
         self._advance()

@@ -49,6 +49,8 @@ class FleetBatchSampler(Sampler[list[int]]):
             if ``length`` differs from the run's ``data_length`` or leaves a shard empty.
     """
 
+    follows_local_step = True
+
     def __init__(
         self,
         learner: Learner | Island,
@@ -127,6 +129,8 @@ class ShardedStream(IterableDataset[Any]):
         UsageError: ``CONFIG_INVALID`` if the source is not a stream or a size is out of range. At
             the first sample, ``CONFIG_CONFLICT`` if there are too few files or the run leases data.
     """
+
+    follows_local_step = True
 
     def __init__(
         self,

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from torch.utils.data import DataLoader
 
-from learner_client.data.epochs import Epochs, can_seek
-from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
+from learner_client.data.epochs import Epochs
+from learner_client.data.loaders import follows_local_step, is_indexed, length_of
 
 _LOG: Final = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ def continuing(
     Yields:
         Whether the loader was changed. If so, its existing iterators are out of date.
     """
-    if not local_step or _follows_local_step(loader):
+    if not local_step or follows_local_step(loader):
         yield False
         return
     if not (isinstance(loader, DataLoader) and _is_plain(loader, batches_per_epoch)):
@@ -65,7 +65,12 @@ class _ContinuedSampler:
 
     def __init__(self, sampler: Any, epoch: int, skip: int) -> None:  # noqa: ANN401 - no base class
         self._sampler = sampler
-        self._batches: Iterator[list[int]] = Epochs(sampler, None).from_epoch(epoch, skip)
+        self._batches = self._from_batch(epoch * len(sampler) + skip)
+
+    def _from_batch(self, number: int) -> Iterator[list[int]]:
+        epochs: Epochs[list[int]] = Epochs(self._sampler)
+        epochs.skip(number, {}, None)
+        yield from epochs
 
     def __iter__(self) -> Iterator[list[int]]:
         return itertools.islice(self._batches, len(self))
@@ -85,17 +90,11 @@ def _set_sampler(loader: DataLoader[Any], sampler: object) -> None:
 
 def _is_plain(loader: DataLoader[Any], batches_per_epoch: float | None) -> bool:
     return (
-        can_seek(loader)
+        is_indexed(loader)
         and loader.batch_sampler is not None
-        and len(loader) == batches_per_epoch
+        and 0 < length_of(loader) == batches_per_epoch
         and all(type(x).__module__.partition(".")[0] in _LIBRARIES for x in _samplers_of(loader))
     )
-
-
-def _follows_local_step(loader: object) -> bool:
-    data = getattr(loader, "dataset", None)
-    parts = (data, getattr(data, "dataset", None), *_samplers_of(loader))
-    return any(isinstance(x, FleetBatchSampler | ShardedStream) for x in parts)
 
 
 def _samplers_of(outer: object) -> Iterator[object]:

@@ -22,6 +22,8 @@ from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
+from learner_client.core.reports import LoaderNotes
+from learner_client.data.position import Note, notes_of
 from learner_client.island.calls import Calls
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
@@ -101,7 +103,7 @@ class Island(Batching):
     _registry: IslandRegistry | None = None
     _stepped_at = 0.0
     _loss: float | torch.Tensor | None = None
-    _saves_at_stop = _is_in_step = False
+    _saves_at_stop = False
 
     def __init__(
         self,
@@ -128,6 +130,7 @@ class Island(Batching):
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank, self.world_size = ranks.rank, ranks.world_size
         self._state: dict[str, Any] = {}
+        self._notes, self._sent_starts = [Note()] * ranks.world_size, ""
         self._versions: dict[int, Version] = {}
         self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
         self._uses_grpc = options.get("mode") != "local"
@@ -137,6 +140,7 @@ class Island(Batching):
         defaults = read_environment(options.get("environ", os.environ))
         copies = optimizer_options(inner_state, self._hooks, weight_copies)
         self._set_up_supervision(defaults.stop_timeout_s)
+        self._termination.exits = options.get("exit_on_sigterm", True)
         with contextlib.ExitStack() as on_failure:
             self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
             self._parameters = IslandParameters(
@@ -224,13 +228,13 @@ class Island(Batching):
         )
         self._watchdog.on_step()
         self._parameters.settle()
-        self._is_in_step = True
-        try:
-            is_terminated, state = self._ranks.reduce(
-                "step", (own, termination.is_requested()), self._step_on_root
-            )
-        finally:
-            self._is_in_step = False
+        warnings = self._position.on_step(self.local_step + 1)
+        starts, places = self._position.note
+        data = (None if starts == self._sent_starts else starts, places, warnings)
+        self._sent_starts = starts
+        is_terminated, state = self._ranks.reduce(
+            "step", (own, termination.is_requested(), data), self._step_on_root
+        )
         self._take_state(state)
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
@@ -239,12 +243,17 @@ class Island(Batching):
             termination.request()
             self._termination.end_loop()
 
-    def _step_on_root(self, steps: Sequence[tuple[Step, bool]]) -> tuple[bool, dict[str, Any]]:
+    def _step_on_root(self, steps: Sequence[tuple[Step, bool, Any]]) -> tuple[bool, dict[str, Any]]:
         """Takes each rank's step and whether it got SIGTERM. Returns if any did, and the state."""
-        tokens, loss, samples = summed([step for step, _ in steps], self._batches)
+        tokens, loss, samples = summed([step for step, *_ in steps], self._batches)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
-        if is_terminated := any(is_requested for _, is_requested in steps):
+        if is_terminated := any(is_requested for _, is_requested, _ in steps):
             termination.request()
+        for rank, (*_, (starts, places, _)) in enumerate(steps):
+            self._notes[rank] = Note(starts or self._notes[rank].starts, places)
+        for message in next(filter(None, (warnings for *_, (*_, warnings) in steps)), ()):
+            self._root_learner._exchange.warn(Reason.DATA_NOT_RESUMED, message)
+        self._probe.loaders = notes_of(self.local_step + 1, self._notes)
         self._root_learner.step(num_tokens=tokens, loss=loss, num_samples=samples)
         return is_terminated, _state_of(self._root_learner, self._versions)
 
@@ -265,6 +274,7 @@ class Island(Batching):
         """Like ``Learner.adopt_published``. All ranks must call it."""
         self._ranks.meet("adopt_published")
         global_step = self._together(lambda: self._root_learner.adopt_published(timeout_s))
+        self._has_adopted = True
         self._parameters.align_copies(is_final=self.finished)
         return global_step
 
@@ -303,11 +313,8 @@ class Island(Batching):
         return bool(self._known["finished"])
 
     @property
-    def draining(self) -> bool:
-        """True once an operator or SIGTERM has asked this island to finish its step and leave."""
-        is_draining = bool(self._known["draining"])
-        self._termination.is_noticed |= is_draining
-        return is_draining
+    def _is_draining(self) -> bool:
+        return bool(self._known["draining"])
 
     @property
     def global_step(self) -> int:
@@ -366,6 +373,8 @@ class Island(Batching):
         except BaseException:
             self._leave("gave up joining")
             raise
+        notes = self._ranks.on_root(lambda: self._root_learner._granted().loaders)
+        self._load_notes(notes and LoaderNotes(*notes), self.rank)
         self._state["settings"] = RunSettings(**settings)
         self._saves_at_stop = self._has_checkpoints
         if self._uses_grpc and not self._ranks.is_root:
@@ -383,8 +392,10 @@ class Island(Batching):
     ) -> None:
         """Leaves the run. An exception propagates without waiting for the other ranks."""
         # After SIGTERM, all ranks raise SystemExit at the same step boundary.
-        if kind is None or (kind is SystemExit and termination.is_requested()):
+        if kind is None or (kind in (SystemExit, StopIteration) and termination.is_requested()):
             self.close()
+            if self._looks_complete(kind):
+                self._termination.exit_unless_noticed()
         else:
             self._leave(termination.reason_for_leaving(kind, error))
 
@@ -413,10 +424,6 @@ class Island(Batching):
             if self._registry is not None:
                 self._registry.close()
             self._supervision.close()
-
-    def _steps_taken(self) -> int:
-        # A checkpoint is captured before the ranks learn the new local step.
-        return self.local_step + self._is_in_step
 
     def _together(self, work: Callable[[], T]) -> T:
         """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""

@@ -10,6 +10,7 @@ from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
+from learner_client.core.reports import LoaderNotes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +46,7 @@ class Grant:
         max_parts: the most parts in which an island may send one range of them.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
+        loaders: the last record of its loaders that this learner id reported to this leader.
     """
 
     incarnation: Incarnation
@@ -60,3 +62,4 @@ class Grant:
     max_parts: int = 0
     accepts_warnings: bool = False
     origin: Origin = field(default_factory=Origin)
+    loaders: LoaderNotes | None = None

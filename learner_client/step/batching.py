@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import math
 import multiprocessing
@@ -12,8 +13,9 @@ from typing import TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from learner_client.data.epochs import Epochs
-from learner_client.data.position import DataPosition
+from learner_client.core.reports import LoaderNotes
+from learner_client.data.position import DataPosition, Note, Reader
+from learner_client.step import termination
 from learner_client.step.probe import LoopProbe
 
 T = TypeVar("T")
@@ -25,25 +27,24 @@ class Batching(ABC):
     _uses_grpc = False
     _has_checkpoints = False
     _restores_itself = False
-    _rank = 0
+    _termination: termination.Termination
+    _has_adopted = False
 
     def __init__(self) -> None:
-        self._position = DataPosition(self._steps_taken)
+        self._position = DataPosition()
         self._probe = LoopProbe(self._position)
 
-    def _steps_taken(self) -> int:
-        return self.local_step
-
-    def batches(self, loader: Iterable[T], *, start: int | None = None) -> Iterator[T]:
+    def batches(
+        self, loader: Iterable[T], *, start: int | None = None, shuffle_seed: int | None = None
+    ) -> Iterator[T]:
         """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
 
         Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
         it. This method does not split the data among learners; use ``shard`` for that.
 
-        After a restart, the first call continues where this learner stopped, if the loader is a
-        sequence, has ``state_dict``, or is a ``DataLoader`` over an indexable data set. The last
-        kind is shuffled reproducibly for that, and skips by index. This applies only to a learner
-        with checkpoints or snapshots, unless the script has restored it.
+        After a restart, a loader continues where this learner stopped, if it begins that epoch as
+        it did before. Otherwise it starts at its first batch, with a warning. This applies only to
+        a learner with checkpoints or snapshots, unless the script has restored it.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
@@ -51,27 +52,66 @@ class Batching(ABC):
             start: the number of batches to skip instead, counted over all epochs. A loader that
                 cannot skip by index loads and drops those of the current epoch, or all of them if
                 it has no length.
+            shuffle_seed: with the epoch, it determines the order of PyTorch's random samplers,
+                instead of their own or the global generator.
 
         Raises:
             UsageError: ``CONFIG_INVALID`` for an empty loader or a negative ``start``,
                 ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
+            SystemExit: the loop would begin after SIGTERM, and the script ignores ``draining``.
         """
+        return self._batches_of(self._position.add(loader, start, shuffle_seed))
+
+    def _batches_of(self, reader: Reader[T]) -> Iterator[T]:
         if self._uses_grpc:
-            _check_workers(loader)
-        if start is not None and start < 0:
-            raise UsageError(Reason.CONFIG_INVALID, f"start is {start}; at least 0")
-        may_resume = (self._has_checkpoints and not self._restores_itself) or start is not None
-        if may_resume and self.settings.data_mode == "shards":
-            batches = self._position.batches(loader, start, shard=self.shard, rank=self._rank)
-        else:
-            batches = Epochs(loader, None).from_batch(start or 0)
-        while not (self.finished or self.draining):
-            try:
-                batch = next(batches)
-            except StopIteration:
-                return
-            self._probe.fingerprints.on_batch(batch)
-            yield batch
+            _check_workers(reader.epochs.loader)
+        if reader.start is not None and reader.start < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"start is {reader.start}; at least 0")
+        if self._is_over():
+            if not self.finished:
+                self._termination.exit_unless_noticed()
+            return
+        may_resume = self._has_checkpoints and not self._restores_itself
+        with self.paused():  # A stream may take long to reach its place.
+            may_resume &= self.settings.data_mode == "shards"
+            self._position.begin(reader, self.local_step, may_resume=may_resume)
+        with contextlib.closing(self._position.read(reader)) as batches:
+            for batch in batches:
+                self._probe.fingerprints.on_batch(batch)
+                yield batch
+                if self._is_over():
+                    return
+
+    def _is_over(self) -> bool:
+        return self.finished or self._is_draining
+
+    def _looks_complete(self, kind: type[BaseException] | None) -> bool:
+        """Whether the code after the ``with`` block could take SIGTERM for the end of training.
+
+        A run without an end can only ever be stopped, so that needs a request for the final model.
+        """
+        if kind not in (None, StopIteration) or not termination.is_requested() or self.finished:
+            return False
+        return bool(self.settings.total_global_steps) or self._has_adopted or kind is not None
+
+    def _load_notes(self, notes: LoaderNotes | None, rank: int) -> None:
+        if notes is not None and notes.starts:
+            own = rank % len(notes.starts)
+            self._position.load_note(notes.local_step, Note(notes.starts[own], notes.places[own]))
+
+    @property
+    def draining(self) -> bool:
+        """True once an operator or SIGTERM has asked this learner to finish its step and leave.
+
+        A script that has seen it gets no ``SystemExit``, and must tell a stop from the end itself.
+        """
+        is_draining = self._is_draining
+        self._termination.is_noticed |= is_draining
+        return is_draining
+
+    @abstractmethod
+    def paused(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the step timeout does not run."""
 
     def seed(self, base: int = 0) -> int:
         """Returns a seed for the generators that draw this process's data, from 0 to 2**32 - 1.
@@ -128,7 +168,7 @@ class Batching(ABC):
 
     @property
     @abstractmethod
-    def draining(self) -> bool:
+    def _is_draining(self) -> bool:
         """True once the learner has been asked to leave."""
 
     @property

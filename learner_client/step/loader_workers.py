@@ -1,40 +1,80 @@
 """Keeps a ``DataLoader``'s forked workers alive when SIGTERM reaches all processes of a job.
 
 torchrun and Slurm signal the workers too. PyTorch raises an error in the training thread as soon as
-one dies, which would cost the last step, the last checkpoint and the script's own save.
+one dies, which would cost the last step, the last checkpoint and the script's own save. A worker
+therefore lets a SIGTERM pass if its parent's learner got one too. It uses a handler for that,
+because the programs that it starts would inherit a blocked or ignored signal.
 """
 
 from __future__ import annotations
 
+import functools
+import mmap
 import os
 import signal
-import sys
 import threading
-import traceback
+import time
 from typing import Final
 
-_LOADER: Final = "_MultiProcessingDataLoaderIter.__init__"
-_POLL_S: Final = 0.5
+from torch.utils.data._utils import signal_handling
+
+_PARENT_S: Final = 1.0
+"""A signal for the whole job reaches the parent within this time."""
+_POLL_S: Final = 0.01
+
+_set_handlers: Final = signal_handling._set_worker_signal_handlers  # type: ignore[attr-defined]
 
 
-def shield_if_worker() -> bool:
-    """Makes a loader's worker obey only its parent's SIGTERM. Call it in a child after a fork.
+class SignalCount:
+    """The SIGTERMs that a process's learner has received, in memory that its forks can read."""
 
-    Returns:
-        Whether it did. SIGTERM must then stay blocked, or PyTorch's handler would receive it.
-    """
-    callers = (frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe()))
-    if not hasattr(signal, "sigwaitinfo") or _LOADER not in callers:
-        return False
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, 2)
+
+    def set_listening(self, *, is_listening: bool) -> None:
+        """States whether a learner counts them."""
+        self._memory[0] = is_listening
+
+    def add(self, number: int) -> None:
+        """Counts signals."""
+        self._memory[1] = min(self._memory[1] + number, 255)
+
+    def hand_to_child(self) -> None:
+        """Shields this new fork if it turns out to be a worker. It then counts for itself."""
+        if signal.getsignal(signal.SIGTERM) is _let_pass:  # A worker has forked it.
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        parents, self._memory = self._memory, mmap.mmap(-1, 2)
+        # The workers of PyTorch and torchdata call this first. The parent keeps the original.
+        shield = functools.partial(_shield, parents, parents[1])
+        signal_handling._set_worker_signal_handlers = shield  # type: ignore[attr-defined]
+
+
+def _shield(parents: mmap.mmap, num_before: int) -> None:
+    _set_handlers()
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    # A thread decides, so that a worker that hangs in native code can still be terminated.
+    signal.set_wakeup_fd(writer)
+    signal.signal(signal.SIGTERM, _let_pass)
+    signal.siginterrupt(signal.SIGTERM, False)
     threading.Thread(
-        target=_end_with, args=(os.getppid(),), name="diloco-sigterm", daemon=True
+        target=_obey, args=(reader, parents, num_before), name="diloco-sigterm", daemon=True
     ).start()
-    return True
 
 
-def _end_with(parent: int) -> None:
-    """After a SIGTERM, exits once the parent has sent one or has ended."""
-    received: signal.struct_siginfo | None = signal.sigwaitinfo({signal.SIGTERM})
-    while os.getppid() == parent and (received is None or received.si_pid != parent):
-        received = signal.sigtimedwait({signal.SIGTERM}, _POLL_S)
-    os._exit(0)
+def _let_pass(*_: object) -> None:
+    pass
+
+
+def _obey(reader: int, parents: mmap.mmap, num_received: int) -> None:
+    """Exits at the first SIGTERM that the parent does not get too."""
+    while True:
+        if os.read(reader, 1)[0] != signal.SIGTERM:
+            continue
+        num_received += 1
+        deadline = time.monotonic() + _PARENT_S
+        while parents[0] and parents[1] < num_received and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        if not parents[0] or parents[1] < num_received:
+            os._exit(0)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from learner_client.core.openings import OpeningRecorder
-from learner_client.core.reports import Signals
+from learner_client.core.reports import LoaderNotes, Signals
 from learner_client.data.position import DataPosition
 from learner_client.step.fingerprints import BatchFingerprints
 
@@ -23,12 +23,14 @@ class LoopProbe:
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
         fingerprints: samples the batches.
+        loaders: the record of all ranks' loaders after this step.
     """
 
     def __init__(self, position: DataPosition) -> None:
         self.recorded_rate: float | None = None
         self.fingerprints = BatchFingerprints()
-        self._position = position
+        self.loaders: LoaderNotes | None = None
+        self.position = position
         self._model: nn.Module | None = None
         self._optimizers: Sequence[Optimizer] = ()
         self._recorder: OpeningRecorder | None = None
@@ -48,15 +50,15 @@ class LoopProbe:
         """Ends an inner step. Call it before the schedulers advance."""
         rate = self._highest_rate() if self.recorded_rate is None else self.recorded_rate
         if (recorder := self._recorder) is None:
-            return Signals(rate)
+            return Signals(rate, loaders=self.loaders)
         for fingerprint in self.fingerprints.after_step():
             recorder.observe(fingerprint)
         if recorder.is_done:
             self.fingerprints.stop()
-        own, first = recorder.opening, self._position.first_opening
+        own, first = recorder.opening, self.position.first_opening
         if own is not None and (first is None or first == own._replace(recurs=False)):
-            first = self._position.first_opening = own
-        return Signals(rate, own, None if first == own else first)
+            first = self.position.first_opening = own
+        return Signals(rate, own, None if first == own else first, self.loaders)
 
     def _highest_rate(self) -> float | None:
         """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""

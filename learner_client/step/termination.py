@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Final
 
-from decoupled_diloco.errors import EXIT_DRAINED
+from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
-from learner_client.step.loader_workers import shield_if_worker
+from learner_client.step.loader_workers import SignalCount
 
 _LOG = logging.getLogger(__name__)
 
@@ -25,6 +25,7 @@ _MARK_S: Final = 1.0
 
 _handlers: list[Termination] = []
 _forking = threading.local()
+_count = SignalCount()
 _requested = threading.Lock()
 """Locked for good by the first request. Unlike an event, a signal handler can set it safely."""
 
@@ -38,6 +39,7 @@ class Termination:
 
     Attributes:
         timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
+        exits: whether `exit_unless_noticed` may raise.
         is_noticed: whether the script has seen the request, and so ends its loop by itself.
     """
 
@@ -46,6 +48,7 @@ class Termination:
     ) -> None:
         self.drain, self.leave = drain, leave
         self.timeout_s = 0.0
+        self.exits = True
         self.is_noticed = False
         self._was_asked = False
 
@@ -76,8 +79,13 @@ class Termination:
         """
         self.drain()
         if self._was_asked and not self.is_noticed:
-            raise SystemExit(EXIT_DRAINED)
+            raise SystemExit(EXIT_TERMINATED)
         self._was_asked = True
+
+    def exit_unless_noticed(self) -> None:
+        """Raises ``SystemExit`` after a request that the script has not seen."""
+        if self.exits and is_requested() and not self.is_noticed:
+            raise SystemExit(EXIT_TERMINATED)
 
 
 def is_requested() -> bool:
@@ -113,6 +121,7 @@ def request() -> None:
 def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
     # The script may have installed its own handler since, which chains to this one.
     if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        _count.add(not _listener.has_descriptor)
         request()
 
 
@@ -129,7 +138,7 @@ def _terminate(handlers: tuple[Termination, ...]) -> None:
         ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
         signal.raise_signal(signal.SIGTERM)
         # The kernel ignores the default action for process 1 of a container.
-        os._exit(EXIT_DRAINED)
+        os._exit(EXIT_TERMINATED)
 
 
 def _wait_for_script(timeout_s: float) -> None:
@@ -157,10 +166,12 @@ class _Listener:
         self._writer: int | None = None
         self._stop_signal = ""
         self._has_read_mark = threading.Event()
+        self.has_descriptor = False
 
     def start(self) -> None:
         self.stop()
         self._stop_signal = ""
+        _count.set_listening(is_listening=True)
         reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
         threading.Thread(
@@ -168,9 +179,11 @@ class _Listener:
         ).start()
         if (other := signal.set_wakeup_fd(self._writer)) != -1:
             signal.set_wakeup_fd(other)  # An event loop needs it.
+        self.has_descriptor = other == -1
 
     def stop(self) -> None:
         if self._writer is not None:
+            _count.set_listening(is_listening=False)
             if (other := signal.set_wakeup_fd(-1)) != self._writer:
                 signal.set_wakeup_fd(other)
             os.close(self._writer)
@@ -192,6 +205,7 @@ class _Listener:
                 self._stop_signal = "SIGINT"
             if signal.SIGTERM in numbers:
                 self._stop_signal = "SIGTERM"
+                _count.add(numbers.count(signal.SIGTERM))
                 _on_sigterm(signal.SIGTERM, None)
             if _MARK in numbers:
                 self._has_read_mark.set()
@@ -220,9 +234,9 @@ def _unblock_signal() -> None:
 def _forget_in_child() -> None:
     """Stops a forked worker from leaving the run on its parent's behalf."""
     _handlers.clear()
+    _count.hand_to_child()
     _restore_default()
-    if not shield_if_worker():
-        _unblock_signal()
+    _unblock_signal()
 
 
 def _is_main_thread() -> bool:

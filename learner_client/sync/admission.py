@@ -24,6 +24,7 @@ from learner_client.core.origin import Origin
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
+from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport
 from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import fetch_run
@@ -222,6 +223,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         max_parts=response.max_parts,
         accepts_warnings=response.accepts_warnings,
         origin=_origin_from(response.origin),
+        loaders=notes_from(response.loaders),
     )
 
 

@@ -33,6 +33,7 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import caller_of
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, LearnerLink
+from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
 from learner_client.sync.routes import Routes
 from learner_client.sync.state_manager import StateManager
@@ -414,6 +415,7 @@ class Worker:
         if grant.term != self._search.leadership.term:
             # The grant is from an earlier leader and will be rejected. A report would be lost.
             await self._runtime.sleep(grant.settings.heartbeat_interval_s)
+        notes = NoteSender()
         while self._turn is turn:
             self._wake.clear()
             while self._notices:
@@ -430,9 +432,10 @@ class Worker:
                     yield synchronizer_pb2.ReportRequest(warning=warning)
             report = self._exchange.take_report()
             if report is not None:
-                is_sent = False
+                is_sent, step = False, link.inner_step(report)
+                notes.add(step, self._exchange.signals.loaders)
                 try:
-                    yield synchronizer_pb2.ReportRequest(inner_step=link.inner_step(report))
+                    yield synchronizer_pb2.ReportRequest(inner_step=step)
                     is_sent = True
                 finally:
                     if not is_sent:

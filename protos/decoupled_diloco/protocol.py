@@ -122,3 +122,7 @@ def answered(version: int, *, us: str, them: str) -> int:
     """
     chosen = version or UNNEGOTIATED
     return agree(ProtocolRange(chosen, chosen), us=us, them=them)
+
+
+MAX_LOADER_RECORD_BYTES: Final = 1 << 18
+"""The largest record of a learner's data loaders that the leader keeps."""

@@ -29,6 +29,7 @@ from synchronizer_server.leader.buffers import PublishedBuffers
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health import HealthMonitor
+from synchronizer_server.leader.loader_records import LoaderRecords
 from synchronizer_server.leader.local_fragments import LocalFragments
 from synchronizer_server.leader.recovery import RecoveryRelay
 from synchronizer_server.leader.roll_backs import RollBacks
@@ -96,6 +97,7 @@ class Engine:
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.health = HealthMonitor(deps, self.handle)
+        self.loader_records = LoaderRecords()
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()

@@ -382,6 +382,7 @@ class JoinHandler:
             protocol_version=protocol,
             origin=self.origin,
             accepts_warnings=True,
+            loaders=engine.loader_records.get(learner_id),
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,

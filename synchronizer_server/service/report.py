@@ -70,6 +70,8 @@ async def _read(
             if isinstance(event, ev.StepReported):
                 step = request.inner_step
                 engine.health.on_step(event, step.signals if step.HasField("signals") else None)
+                if step.HasField("loaders"):
+                    engine.loader_records.keep(stream.learner_id, step.loaders)
             elif isinstance(event, ev.Heard):
                 beat = request.heartbeat
                 idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf

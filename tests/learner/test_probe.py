@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import pickle
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -36,17 +37,32 @@ def draws(seed, count=OPENING_STEPS + 1, rows=3):
 
 
 def probe_of(model, optimizer=None):
-    probe = LoopProbe(DataPosition(lambda: 0))
+    probe = LoopProbe(DataPosition())
     probe.attach(model, [optimizer] if optimizer else [])
     probe.watch_batches(0)
     return probe
+
+
+def end_step(probe):
+    signals = probe.after_step()
+    probe.fingerprints.look_ahead()
+    return signals
+
+
+@pytest.fixture(autouse=True)
+def _stop_looking():
+    yield
+    for each in tuple(fingerprints._thread.looking):
+        each.stop()
+    sys.setprofile(None)
 
 
 def opening_of(batches, call=lambda model, x: model(x)):
     probe = probe_of(model := Net())
     for batch in batches:
         call(model, batch)
-        opening = probe.after_step().opening
+        opening = end_step(probe).opening
+    probe.fingerprints.stop()
     return opening
 
 
@@ -91,9 +107,9 @@ def test_a_copy_from_a_gpu_is_read_only_once_it_has_arrived(monkeypatch):
     probe = probe_of(model := Net())
     for batch in draws(0):
         model(batch)
-        assert probe.after_step().opening is None
+        assert end_step(probe).opening is None
     event.query = lambda: True
-    assert probe.after_step().opening == expected
+    assert end_step(probe).opening == expected
 
 
 def test_copies_of_the_model_are_not_observed_and_load_without_this_library():
@@ -102,13 +118,23 @@ def test_copies_of_the_model_are_not_observed_and_load_without_this_library():
     teacher = torch.compile(copy.deepcopy(model), backend="eager", fullgraph=True)
     for batch in draws(0):
         teacher(batch)
-        opening = probe.after_step().opening
+        opening = end_step(probe).opening
     assert opening is None
-    probe.fingerprints.close()
     assert not any(x._forward_pre_hooks for x in model.modules())
+    assert sys.getprofile() is None
 
 
-@pytest.mark.parametrize("given", ["compiled", "original", "compiled in place"])
+def test_a_profiler_is_left_in_place_and_the_yielded_batches_serve_instead():
+    expected, probe = opening_of(draws(0)), probe_of(model := Net())
+    sys.setprofile(profiler := lambda *_: None)
+    for batch in draws(0):
+        probe.fingerprints.on_batch(batch)
+        model(batch)
+        opening = end_step(probe).opening
+    assert (opening, sys.getprofile()) == (expected, profiler)
+
+
+@pytest.mark.parametrize("given", ["compiled", "original", "compiled in place", "in a function"])
 def test_a_compiled_model_keeps_its_one_graph_and_has_an_opening(given):
     torch.compiler.reset()
     graphs, model = [], Net()
@@ -116,12 +142,14 @@ def test_a_compiled_model_keeps_its_one_graph_and_has_an_opening(given):
     if given == "compiled in place":
         model.compile(**options)
     called = model if given == "compiled in place" else torch.compile(model, **options)
+    if given == "in a function":
+        called = torch.compile(lambda x: model(x), **options)  # noqa: PLW0108
     probe = probe_of(called if given == "compiled" else model)
     for batch in [x.clone() for x in draws(0, 20)] * 2:
-        if given != "compiled":
+        if given == "in a function":
             probe.fingerprints.on_batch(batch)
         called(batch)
-        opening = probe.after_step().opening
+        opening = end_step(probe).opening
     assert (len(graphs), opening) == (1, opening_of(draws(0, 20))._replace(recurs=True))
 
 
@@ -132,7 +160,7 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
     for group, rate in zip(optimizer.param_groups, rates, strict=True):
         group["lr"] = rate
     probe = probe_of(model, optimizer)
-    assert probe.after_step().learning_rate == 0.5
+    assert end_step(probe).learning_rate == 0.5
     probe.recorded_rate = 0.0
-    assert probe.after_step().learning_rate == 0
+    assert end_step(probe).learning_rate == 0
     assert probe_of(model).after_step().learning_rate is None

@@ -35,9 +35,9 @@ def deadlock():
 
 @pytest.fixture
 def run(tmp_path):
-    def run(script, num_ranks=1, **variables):
+    def run(script, num_ranks=1, total=0, **variables):
         """Returns each rank's exit code and output, and the reasons with which learners left."""
-        with served() as server:
+        with served(total_global_steps=total) as server:
             variables |= {
                 "DILOCO_ADDRESS": server.address,
                 "DILOCO_LEARNER_ID": "a",
@@ -73,6 +73,39 @@ with Learner(model) as learner:
 print("saved", learner.local_step)
 """
     assert run(script, num_ranks) == ([(-signal.SIGTERM, "saved 3")] * num_ranks, ["SIGTERM"])
+
+
+STOPPED = """
+with Learner(model, {options}) as learner:
+    for epoch in range({epochs}):
+        for _ in learner.batches([0]):
+            step()
+        print("epoch", epoch)
+    {last}
+print("final")
+"""
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "total", "changes", "output"),
+    [
+        (1, 1000, {}, "epoch 0"),
+        (2, 1000, {}, "epoch 0"),
+        (1, 0, {"last": "learner.adopt_published(0)"}, "epoch 0"),
+        (2, 0, {"epochs": 3}, "epoch 0"),
+        (1, 1000, {"last": "learner.draining"}, "epoch 0 final"),
+        (2, 1000, {"options": "exit_on_sigterm=False", "epochs": 2}, "epoch 0 epoch 1 final"),
+    ],
+)
+def test_a_script_cannot_take_sigterm_for_the_end_of_training(
+    run, num_ranks, total, changes, output
+):
+    script = STOPPED.format(**{"options": "", "epochs": 1, "last": "pass"} | changes)
+    ends, reasons = run(script, num_ranks, total=total)
+    assert [(code, text.split()) for code, text in ends] == [
+        (-signal.SIGTERM, output.split())
+    ] * num_ranks
+    assert reasons == ["SIGTERM"]
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])

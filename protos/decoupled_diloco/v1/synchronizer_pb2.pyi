@@ -368,6 +368,7 @@ class JoinResponse(_message.Message):
     PACKED_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     ACCEPTS_WARNINGS_FIELD_NUMBER: _builtins.int
+    LOADERS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
@@ -423,6 +424,10 @@ class JoinResponse(_message.Message):
         """Identity and history of the run."""
 
     @_builtins.property
+    def loaders(self) -> Global___LoaderRecord:
+        """The last record that this learner id reported in this term."""
+
+    @_builtins.property
     def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For the seed: host:port of each shard, if the synchronizer has several. See Pull."""
 
@@ -444,12 +449,13 @@ class JoinResponse(_message.Message):
         packed: _abc.Iterable[_builtins.bytes] | None = ...,
         origin: _types_pb2.RunOrigin | None = ...,
         accepts_warnings: _builtins.bool = ...,
+        loaders: Global___LoaderRecord | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         max_parts: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -607,6 +613,7 @@ class InnerStep(_message.Message):
     DATA_POSITION_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
+    LOADERS_FIELD_NUMBER: _builtins.int
     num_tokens: _builtins.int
     """Tokens trained since the report before."""
     num_steps: _builtins.int
@@ -633,6 +640,10 @@ class InnerStep(_message.Message):
     def signals(self) -> Global___TrainingSignals:
         """Values that the leader compares among the learners; absent before release 0.3.0."""
 
+    @_builtins.property
+    def loaders(self) -> Global___LoaderRecord:
+        """The place in the script's data loaders after the step; absent before release 0.4.0."""
+
     def __init__(
         self,
         *,
@@ -646,16 +657,47 @@ class InnerStep(_message.Message):
         data_position: _builtins.int = ...,
         trace: _trace_pb2.Trace | None = ...,
         signals: Global___TrainingSignals | None = ...,
+        loaders: Global___LoaderRecord | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_position", b"data_position", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_position", b"data_position", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__loss) -> _WhichOneofReturnType__loss | None: ...
 
 Global___InnerStep: _TypeAlias = InnerStep  # noqa: Y015
+
+@_typing.final
+class LoaderRecord(_message.Message):
+    """A learner's record of its data loaders. The leader returns it unread when that id joins again."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCAL_STEP_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    local_step: _builtins.int
+    """The local step after which it was taken."""
+    starts: _builtins.bytes
+    """How each loader began its epoch. A report leaves this out if its stream has already sent it."""
+    places: _builtins.bytes
+    """The place in each loader."""
+    def __init__(
+        self,
+        *,
+        local_step: _builtins.int = ...,
+        starts: _builtins.bytes = ...,
+        places: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_step", b"local_step", "places", b"places", "starts", b"starts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoaderRecord: _TypeAlias = LoaderRecord  # noqa: Y015
 
 @_typing.final
 class TrainingSignals(_message.Message):

@@ -88,9 +88,10 @@ def test_restarts_change_no_bit(tmp_path, scheme, steps_scheduler):
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_persistent_workers_that_prefetch_lose_no_batch(tmp_path):
+    workers = {"num_workers": 1, "persistent_workers": True}
     for num_steps in (5, 6):
-        result = script(tmp_path / "parts", num_steps, num_workers=1, persistent_workers=True)
-    assert torch.equal(result, script(tmp_path / "whole", 11))
+        result = script(tmp_path / "parts", num_steps, **workers)
+    assert torch.equal(result, script(tmp_path / "whole", 11, **workers))
 
 
 def test_an_unseeded_loader_skips_by_index_and_repeats_no_sample():
@@ -99,7 +100,8 @@ def test_an_unseeded_loader_skips_by_index_and_repeats_no_sample():
         data = Counted(range(1000))
         with alone(make_model()) as learner, torch.random.fork_rng():
             torch.manual_seed(2**50 + start)  # PyTorch draws such a seed for each process.
-            seen += islice(learner.batches(DataLoader(data, 10, shuffle=True), start=start), 50)
+            loader = DataLoader(data, 10, shuffle=True)
+            seen += islice(learner.batches(loader, start=start, shuffle_seed=learner.shard), 50)
         assert data.num_reads == 500
     order = torch.cat(seen).tolist()
     assert order != sorted(order) == list(range(1000))

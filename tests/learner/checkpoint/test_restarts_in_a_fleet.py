@@ -122,15 +122,16 @@ async def test_a_peer_replaces_a_stale_checkpoint_unless_it_started_fresh(
     assert ("b: FRESH_STATE" in caplog.text) == (peer_mode == "params")
 
 
-async def test_without_a_checkpoint_the_data_follows_the_local_step(tmp_path, caplog):
+async def test_without_a_checkpoint_the_data_follows_the_leaders_record(tmp_path, caplog):
     async with serving(settings=SETTINGS) as fleet:
-        await trained(fleet, tmp_path, checkpoints="")
+        async with Script(fleet, tmp_path, checkpoints="") as first:
+            batches = first.learner.batches(range(10**6))
+            await first.train_until(
+                lambda: first.learner.global_step >= 6 or not list(islice(batches, 3))
+            )
         async with Script(fleet, tmp_path) as again:
-            batches = again.learner.batches(range(10**6))
-            assert next(batches) == again.learner.local_step > 0
-            list(islice(batches, 2))
-            descend(again.model, again.optimizer)
-            assert next(batches) == 3 * again.learner.local_step, "a step takes three batches"
+            position = next(again.learner.batches(range(10**6)))
+            assert position == 3 * again.learner.local_step > 0, "a step takes three batches"
     assert "pass start=0" in caplog.text
     assert "a: FRESH_STATE" in caplog.text
     assert mentions(caplog.text, "no checkpoint")

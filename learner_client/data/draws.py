@@ -1,0 +1,91 @@
+"""Records the random state from which a loader shuffles an epoch, and lends it again later."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import random
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from learner_client.data.loaders import parts_of
+
+GLOBAL: Final = ("torch", "python", "numpy")
+"""The names of the process's generators. A loader's own ones are numbered."""
+
+
+class Generators:
+    """The global random generators, and the ``torch.Generator`` objects of a loader's parts.
+
+    Attributes:
+        seeds: the seeds of the loader's own generators.
+    """
+
+    def __init__(self, loader: object) -> None:
+        found = (getattr(part, "generator", None) for part in parts_of(loader))
+        own = list({id(x): x for x in found if isinstance(x, torch.Generator)}.values())
+        self.seeds = [x.initial_seed() for x in own]
+        self._torch = {"torch": torch.default_generator} | {str(i): x for i, x in enumerate(own)}
+
+    def states(self) -> dict[str, bytes]:
+        """Returns each generator's state, without the normal deviate that it may have cached."""
+        numpy: Any = np.random.get_state(legacy=False)["state"]
+        states = {name: x.get_state().numpy().tobytes() for name, x in self._torch.items()}
+        states["python"] = np.array(random.getstate()[1], np.uint32).tobytes()
+        if "key" in numpy and "pos" in numpy:  # A script may install another kind of generator.
+            states["numpy"] = np.append(numpy["key"], np.uint32(numpy["pos"])).tobytes()
+        return states
+
+    def load(self, states: Mapping[str, bytes]) -> None:
+        """Sets some generators to a result of `states`."""
+        for name, state in states.items():
+            words = np.frombuffer(state, np.uint8 if name in self._torch else np.uint32)
+            if name == "python":
+                random.setstate((3, tuple(words.tolist()), random.getstate()[2]))
+            elif name == "numpy":
+                now: Any = np.random.get_state(legacy=False)
+                np.random.set_state(now | {"state": {"key": words[:-1], "pos": int(words[-1])}})
+            elif name in self._torch:
+                self._torch[name].set_state(torch.from_numpy(words.copy()))
+
+    @contextlib.contextmanager
+    def sparing_global(self) -> Iterator[None]:
+        """Hides the block's draws from the script."""
+        before = {name: x for name, x in self.states().items() if name in GLOBAL}
+        try:
+            yield
+        finally:
+            self.load(before)
+
+
+class Draws:
+    """The generators that a loader draws from when it begins one epoch.
+
+    Args:
+        generators: the loader's generators.
+        known: the `states` of an earlier process, from which the loader is to draw instead.
+
+    Attributes:
+        states: the state of each of them before its first draw, in base64.
+    """
+
+    def __init__(self, generators: Generators, known: Mapping[str, str]) -> None:
+        self._generators = generators
+        self._known = {name: base64.b64decode(text) for name, text in known.items()}
+        self.states: dict[str, str] = {}
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Records the block's draws. A global generator that is lent gets its state back."""
+        own = self._generators.states()
+        lent = {name: x for name, x in self._known.items() if name not in self.states}
+        self._generators.load(lent)
+        yield
+        before, after = own | lent, self._generators.states()
+        for name in after.keys() - self.states.keys():
+            if after[name] != before[name]:
+                self.states[name] = base64.b64encode(before[name]).decode()
+        self._generators.load({name: own[name] for name in lent if name in GLOBAL})

@@ -1,0 +1,130 @@
+"""Inspects a script's data loader: its parts, its kind and the contents of its batches."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import math
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+MAX_VALUES: Final = 8
+"""Values of one batch that are looked at."""
+_MAX_ELEMENTS: Final = 4096
+_MAX_DEPTH: Final = 4
+
+
+def parts_of(loader: object) -> list[Any]:
+    """Returns a loader, its data set and its samplers, as far as it has them."""
+    parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
+    return [x for x in (loader, *parts, getattr(parts[-1], "sampler", None)) if x is not None]
+
+
+def set_epoch(loader: object, epoch: int) -> None:
+    """Calls ``set_epoch`` on each part of a loader that has it."""
+    for part in parts_of(loader):
+        if method := getattr(part, "set_epoch", None):
+            method(epoch)
+
+
+def has_state(loader: object) -> bool:
+    """Whether a loader saves its own position, as a ``StatefulDataLoader`` does."""
+    # Accelerate's loaders have these methods even if they cannot work.
+    is_enabled = getattr(loader, "use_stateful_dataloader", True)
+    has_methods = hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+    return is_enabled and has_methods and not isinstance(loader, Iterator)
+
+
+def is_indexed(loader: object) -> bool:
+    """Whether it is an ordinary ``DataLoader`` whose indices can be skipped without loading."""
+    return (
+        isinstance(loader, DataLoader)
+        and type(loader).__iter__ is DataLoader.__iter__
+        and type(loader)._get_iterator is DataLoader._get_iterator
+        and not isinstance(loader.dataset, IterableDataset)
+        and not any(map(has_state, parts_of(loader)))
+    )
+
+
+def follows_local_step(loader: object) -> bool:
+    """Whether the loader reads from one of this library's sources, which resume by themselves."""
+    parts = (x for part in parts_of(loader) for x in parts_of(part))
+    return any(getattr(type(x), "follows_local_step", False) for x in parts)
+
+
+def length_of(value: Any) -> int:  # noqa: ANN401 - it may have no length
+    """Returns the length, or 0 if that is unknown."""
+    with contextlib.suppress(TypeError, NotImplementedError):
+        return len(value)
+    return 0
+
+
+def describe(loader: object) -> str:
+    """Names a loader's classes and numbers of samples. The batch size plays no part."""
+    parts = [loader]
+    if isinstance(loader, DataLoader):
+        parts = [loader.dataset, getattr(loader.batch_sampler, "sampler", loader.sampler)]
+    text = " with ".join(f"{type(x).__name__} of {length_of(x) or 'any length'}" for x in parts)
+    # A stream's workers take turns, so their number determines the order.
+    if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
+        return f"{text} and {loader.num_workers} workers"
+    return text
+
+
+@contextlib.contextmanager
+def swapped(owner: object, **values: object) -> Iterator[None]:
+    """Replaces attributes until the block ends. A ``DataLoader`` would refuse the assignment."""
+    own = {name: vars(owner)[name] for name in values}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        vars(owner).update(own)
+
+
+def values_in(batch: object, depth: int = 0) -> Iterator[object]:
+    """Yields the tensors, arrays, numbers and strings in a batch's containers."""
+    parts: Any = ()
+    if isinstance(batch, torch.Tensor | np.ndarray | np.number | int | float | str | bytes):
+        yield batch
+    elif isinstance(batch, tuple | list):
+        parts = batch[:MAX_VALUES]
+    elif isinstance(batch, Mapping):
+        parts = batch.values()
+    elif dataclasses.is_dataclass(batch):
+        parts = (getattr(batch, field.name) for field in dataclasses.fields(batch))
+    if depth < _MAX_DEPTH:
+        for part in parts:
+            yield from values_in(part, depth + 1)
+
+
+def thinned(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a grid of at most about 4,096 elements, whatever the memory format."""
+    if tensor.numel() <= _MAX_ELEMENTS:
+        return tensor
+    per_dimension = _MAX_ELEMENTS ** (1 / tensor.dim())
+    return tensor[tuple(slice(0, n, math.ceil(n / per_dimension)) for n in tensor.shape)]
+
+
+def checksum(value: object) -> int:
+    """Returns the CRC of a tensor's or an array's `thinned` elements, or else of the ``repr``."""
+    with contextlib.suppress(TypeError, ValueError, RuntimeError):  # Sparse, or not numbers.
+        if isinstance(value, torch.Tensor | np.ndarray):
+            tensor = value.detach() if isinstance(value, torch.Tensor) else torch.tensor(value)
+            flat = thinned(tensor).cpu().contiguous().view(-1)
+            return zlib.crc32(flat.view(torch.uint8).numpy().data)
+    return zlib.crc32(repr(value).encode())
+
+
+def checksums(batch: object, *, first_row: bool = False) -> list[int]:
+    """Returns a checksum for each value of a batch, or for the first row of each tensor."""
+    values = list(values_in(batch)) or list(values_in(getattr(batch, "__dict__", None)))
+    if first_row:
+        values = [x[0] for x in values if isinstance(x, torch.Tensor) and x.dim() and length_of(x)]
+    return [checksum(x) for x in itertools.islice(values, MAX_VALUES)]
