@@ -28,15 +28,16 @@ from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client import DilocoError, Island, Learner, OptimizerState, RunSettings, UsageError
+from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
+from learner_client.data.position import DataPosition
 from learner_client.island import transfers
 from learner_client.island.calls import Calls
-from learner_client.island.inner_state import IslandInnerState
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
+from learner_client.island.registry import IslandRegistry
 from learner_client.model.parts import module_of
 from learner_client.model.tensors import bytes_of, local_tensor
-from learner_client.sync.state_transfer import IncomingState, OutgoingState
 from learner_client.sync.updates import StagedUpdate
 from learner_client.transport.runtime import Runtime
 from tests.support.learner.fake_cuda import fake_cuda
@@ -269,7 +270,8 @@ def with_state(kind: str, make=torch.optim.AdamW):
 def side_of(model, optimizer, ranks, **options):
     calls = patches.enter_context(contextlib.closing(Calls(ranks)))
     parameters = IslandParameters(ranks, calls, module_of(model), **options)
-    state = IslandInnerState(ranks, calls, parameters, OptimizerState(model, optimizer))
+    own = module_of(model), OptimizerState(model, optimizer), None, DataPosition(), None
+    state = IslandRegistry(ranks, calls, parameters, *own)
     calls.serve()
     return SimpleNamespace(
         model=model, optimizer=optimizer, ranks=ranks, parameters=parameters, state=state
@@ -292,15 +294,15 @@ async def pass_on(outgoing, receiver):
 
 def given_by(donor) -> dict:
     """On rank 0, the state that a single process receives from an island."""
-    given = {}
+    given = [{}]
 
     def give() -> None:
-        outgoing = donor.state.outgoing(donor.state.capture(), synchronizer_pb2.Donate())
-        given.update(asyncio.run(pass_on(outgoing, lambda x: IncomingState(x, 1 << 20))))
+        outgoing = donor.state.outgoing(synchronizer_pb2.Donate())
+        given.append(asyncio.run(pass_on(outgoing, lambda x: IncomingTensors(x, 1 << 20))))
 
     with mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 101):
         donor.ranks.on_root(give)
-    return given
+    return given[-1]
 
 
 def give_to(taker, given: dict) -> None:
@@ -308,7 +310,7 @@ def give_to(taker, given: dict) -> None:
         return taker.state.incoming(synchronizer_pb2.RecoverHeader(encoding=encoding), 1 << 20)
 
     def take() -> None:
-        taker.state.restore(asyncio.run(pass_on(OutgoingState(given), receiver)))
+        taker.state.take(asyncio.run(pass_on(OutgoingTensors(given), receiver)))
 
     with mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 77):
         taker.ranks.on_root(take)
@@ -500,5 +502,5 @@ def restart_with_full_disk(rank: int, *arguments) -> dict:
 
 
 def restart_without_last_checkpoint(*arguments) -> dict:
-    with mock.patch("learner_client.sync.checkpointer.Checkpointer.save_at_stop"):
+    with mock.patch("learner_client.sync.state_manager.StateManager.save_at_stop"):
         return restart(*arguments)
