@@ -24,7 +24,7 @@ from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
 from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
-from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE, Hosts, RankLoad
+from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
 from diloco_fleet.simulation.scale.sizing import Hub, Sizing, size_hub
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
@@ -279,7 +279,8 @@ def _sources_text(sizing: Sizing) -> str:
         (
             f"Per parameter in int4, one rank alone takes {ALONE.memory_bytes:g} bytes and "
             f"{ALONE.cpu_ns:g} ns per sync. The exchange between ranks adds "
-            f"{EXCHANGE.memory_bytes:g} bytes and {EXCHANGE.cpu_ns:g} ns, and they divide the sum."
+            f"{EXCHANGE.memory_bytes:g} bytes and {EXCHANGE.cpu_ns:g} ns, and they divide the sum. "
+            f"The copy for a checkpoint adds {STATE_COPY_BYTES} bytes, as with AdamW in fp32."
         ),
     )
     return "\n".join(textwrap.fill(x, 100) for x in paragraphs)

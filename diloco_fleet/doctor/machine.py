@@ -12,6 +12,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.findings import Check, Finding, skipped
+from diloco_fleet.simulation.scale.ranks import STATE_COPY_BYTES
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
 from synchronizer_server.capacity.machine import nearest_existing
@@ -37,8 +38,8 @@ class Footprint:
     process: int = 700 << 20
 
 
-CPU_LEARNER: Final = Footprint(memory=24, disk=0, disk_with_snapshots=32)
-GPU_LEARNER: Final = Footprint(memory=8, disk=0, disk_with_snapshots=32)
+CPU_LEARNER: Final = Footprint(memory=24 + STATE_COPY_BYTES, disk=0, disk_with_snapshots=32)
+GPU_LEARNER: Final = Footprint(memory=8 + STATE_COPY_BYTES, disk=0, disk_with_snapshots=32)
 """Parameters, gradients and AdamW's moments, 16 bytes in fp32, are on the device."""
 
 

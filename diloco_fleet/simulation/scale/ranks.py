@@ -29,6 +29,9 @@ EXCHANGE: Final = UnitCost(memory_bytes=1.4, cpu_ns=6.9)
 
 MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
 
+STATE_COPY_BYTES: Final = 3 * costs.FP32_BYTES
+"""Per parameter, the one host copy that checkpoints, snapshots and donations share, with AdamW."""
+
 _EXCHANGED_BYTES: Final = 2 * costs.FP32_BYTES
 """Per parameter and full sync, between the ranks: once for the push, and once for the update."""
 
@@ -66,7 +69,7 @@ class RankLoad:
     Attributes:
         num_ranks: the ranks of one learner.
         num_holders: those that hold a range. A range is at least one slab.
-        memory_bytes: peak host memory.
+        memory_bytes: peak host memory, with a checkpoint in flight.
         busy_cores: cores that are busy on average.
         hub_bits_per_s: traffic with the synchronizer, in the busier direction.
         island_bits_per_s: traffic with the other ranks, in each direction.
@@ -101,14 +104,14 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
     memory += more_wire * _share_in_flight(run)
     cpu_ns = ALONE.cpu_ns + is_island * EXCHANGE.cpu_ns + more_wire * _ns_per_wire_byte()
-    own = model.params / holders
+    own, copy = model.params / holders, STATE_COPY_BYTES * model.params / num_ranks
     relayed = 0.0 if hosts.rank_routes else model.params - own
     # Rank 0 receives each relayed byte, and sends it again.
     relay_ns = 2 * relayed * sum(wire) * _ns_per_wire_byte()
     return RankLoad(
         num_ranks=num_ranks,
         num_holders=holders,
-        memory_bytes=own * memory + relayed * sum(wire) * _share_in_flight(run),
+        memory_bytes=own * memory + copy + relayed * sum(wire) * _share_in_flight(run),
         busy_cores=(own * cpu_ns + relay_ns) * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,

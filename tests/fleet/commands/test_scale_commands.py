@@ -230,7 +230,8 @@ def test_the_plan_recommends_only_what_the_ranks_sustain(diloco, flags, objectio
 
 
 def test_the_plan_raises_h_until_the_ranks_keep_up(diloco) -> None:
-    line = "plan --duration 1h -M 2 -K 1 --codec int4 --params 70e9 --link 1Tbit --json --ranks"
+    line = "plan --duration 1h -M 2 -K 1 --codec int4 --params 70e9 --link 1Tbit --json"
+    line += " --rank-memory 256GiB --ranks"
     few, many = (json.loads(diloco(f"{line} {x}"))["recommended"] for x in (8, 64))
     assert few["sync_interval"] > many["sync_interval"] == 24
     assert few["rank"]["busy_cores"] <= 1

@@ -1,0 +1,45 @@
+"""The ranking of the sources of optimizer state. checkpoint/test_sources.py has it in a fleet."""
+
+from __future__ import annotations
+
+import pytest
+
+from learner_client.core.sources import Offer, Source, best_source
+
+OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in Source} | {
+    "current": Offer(Source.OWN, 50, 50, is_current=True),
+    "young": Offer(Source.PEER, num_global_steps=49),
+    "warmed": Offer(Source.SCRIPT, 0),
+}
+
+
+@pytest.mark.parametrize(
+    ("offered", "recover", "winner", "reason"),
+    [
+        ("declared given snapshot own peer", "peer", "declared", "assume_restored"),
+        ("given snapshot own peer", "peer", "given", "continues"),
+        ("snapshot script own peer", "params", "snapshot", "continues"),
+        ("own earlier_snapshot other", "peer", "own", "no peer"),
+        ("earlier_snapshot other", "peer", "earlier_snapshot", "no peer"),
+        ("other", "peer", "other", "no peer"),
+        ("own peer", "peer", "peer", "newer than its own checkpoint"),
+        ("current peer", "peer", "own", "one full synchronization"),
+        ("own young", "peer", "own", "more global steps"),
+        ("other young", "peer", "other", "more global steps"),
+        ("own peer", "checkpoint", "own", "recover is checkpoint"),
+        ("other peer", "checkpoint", "peer", "newer than another learner's"),
+        ("own other peer", "params", "fresh", "recover is params"),
+        ("own earlier_snapshot peer", "params", "earlier_snapshot", "recover is params"),
+        ("own script", "peer", "script", "no checkpoint has more steps"),
+        ("own warmed", "peer", "own", "no peer"),
+        ("other warmed", "peer", "script", "no checkpoint"),
+        ("script young", "peer", "peer", "no checkpoint"),
+        ("", "peer", "fresh", "no checkpoint or peer"),
+    ],
+)
+def test_the_best_source_wins_in_any_order_and_says_why(offered, recover, winner, reason):
+    offers = [OFFERS[name] for name in offered.split()]
+    choice = best_source(offers, recover)
+    assert choice == best_source(reversed(offers), recover)
+    assert choice.source.name.lower() == winner
+    assert reason in choice.reason
