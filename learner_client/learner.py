@@ -116,7 +116,8 @@ class Learner(Batching):
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
             Needed if the optimizer or loop keeps copies that the library cannot find.
         check_updates: whether to raise an error if the loop keeps undoing the fleet's updates,
-            and to restore the published copy if the weights are replaced from outside.
+            and to restore the published copy if it loads weights that the model had earlier.
+            ``strict`` restores it whenever the weights are replaced between two steps.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
         recover: the source of the inner state at the start. ``peer`` asks another learner, unless
             the own checkpoint is as good. ``checkpoint`` asks only if there is none. ``params``
@@ -179,7 +180,7 @@ class Learner(Batching):
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
         merged_buffers: str | Collection[str] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
-        check_updates: bool = True,
+        check_updates: bool | Literal["strict"] = True,
         inner_state: InnerState | Registry | None = None,
         recover: str | None = None,
         checkpoints: str | Path | Url | None = None,
@@ -329,12 +330,8 @@ class Learner(Batching):
         self._frozen_check.on_step(self._exchange.layout)
         if self._model.replacement.were_replaced():
             self._exchange.void_progress()
-            self._exchange.warn(
-                Reason.WEIGHTS_REPLACED,
-                "the script replaced the weights after joining, which would set the fleet back, so "
-                "the published copy was restored; load checkpoints before entering the learner, "
-                "or pass check_updates=False if the change is intended",
-            )
+        for message in self._model.replacement.take_warnings():
+            self._exchange.warn(Reason.WEIGHTS_REPLACED, message)
 
     def paused(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context in which the step timeout does not run, such as for a long upload."""

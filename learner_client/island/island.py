@@ -118,7 +118,7 @@ class Island(Batching):
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
-        check_updates: bool = True,
+        check_updates: bool | Literal["strict"] = True,
         inner_state: InnerState | None = None,
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
