@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import inspect
-import re
 import textwrap
 from pathlib import Path
 
 import click
 
-from decoupled_diloco.config.fields import Setting, parse_text, settings_of, toml_value, with_unit
+from decoupled_diloco.config.fields import (
+    FIRST_RELEASE,
+    Setting,
+    parse_text,
+    settings_of,
+    toml_value,
+    with_unit,
+)
 from decoupled_diloco.telemetry.metrics import BUILD_INFO
 from diloco_fleet.commands import run, simulate
 from diloco_fleet.local import settings as fleet_settings
@@ -99,12 +105,10 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
 
 
 def meaning(cls: type, setting: Setting) -> str:
-    """Returns a setting's help or its docstring entry. Raises ValueError if it has neither."""
-    entry = re.search(rf"(?m)^ {{4}}{setting.name}: (.*(?:\n {{8}}.*)*)", inspect.getdoc(cls) or "")
-    text = setting.help or (entry[1].replace("``", "`").removesuffix(".") if entry else "")
-    if not text:
+    """Returns a setting's help. Raises ValueError if it has none."""
+    if not setting.help:
         raise ValueError(f"{cls.__name__}.{setting.name} is not described; give it a help text")
-    return text
+    return setting.help + (f"; since {setting.since}" if setting.since != FIRST_RELEASE else "")
 
 
 def _row(cls: type, setting: Setting, commands: list[click.Command]) -> list[str]:
@@ -116,6 +120,8 @@ def _row(cls: type, setting: Setting, commands: list[click.Command]) -> list[str
         rounded = with_unit(setting.default, setting.units)
         if parse_text(setting, rounded, "its default") == setting.default:
             default = f'`"{rounded}"`'
+    if setting.limits:
+        kind += f", {setting.limits}"
     flags = [
         next((f"`{x.opts[0]}`" for x in command.params if x.name == setting.name), "-")
         for command in commands

@@ -1,20 +1,39 @@
-"""Copies the alerts, the dashboard and the project's version into the deployment files.
+"""Copies the alerts, the dashboard, the settings and the version into the deployment files.
 
-Their sources are compose/observability and pyproject.toml, which kustomize and Helm cannot read.
-A test checks that the copies are current.
+Their sources are compose/observability, the settings' declarations and pyproject.toml, which
+kustomize and Helm cannot read. Tests check that the copies are current.
 """
 
 from __future__ import annotations
 
+import json
+import math
 import re
 import sys
 import tomllib
 from pathlib import Path
 
+from decoupled_diloco.config.fields import Setting, settings_of
+from diloco_fleet.local.settings import SECTIONS
+
 ROOT = Path(__file__).resolve().parents[1]
 SOURCE = ROOT / "compose" / "observability"
 TARGET = ROOT / "k8s" / "components" / "monitoring"
 DASHBOARD = "decoupled-diloco.json"
+CHART = ROOT / "k8s" / "chart"
+
+_DERIVED = {"run": {"trainer_json"}, "trainer": {"total_global_steps", "num_shards", "corpus_hash"}}
+"""By section of the chart's values, the settings that follow from others."""
+_OF_CORPUS = ("data", "text_field", "max_bad_fraction")
+"""Settings of ``[fleet]`` that the chart takes under ``trainer``."""
+# A number may be a text such as 5min, which only the program can check.
+_SCHEMAS: dict[type, dict[str, object]] = {
+    bool: {"type": "boolean"},
+    int: {"type": ["integer", "string"], "pattern": "^[0-9]"},
+    float: {"type": ["number", "string"], "pattern": "^[0-9.]"},
+    str: {"type": "string"},
+    tuple: {"type": ["string", "array"], "items": {"type": "string"}},
+}
 
 _HEAD = """\
 # Made from compose/observability/alerts.yml by `make manifests`; a test compares.
@@ -75,9 +94,44 @@ def manifests() -> dict[Path, str]:
     }
 
 
+def chart_files() -> dict[Path, str]:
+    """Content of the chart's files that check settings: its schema, and what templates read."""
+    fleet = {x.name: x for x in settings_of(SECTIONS["fleet"])}
+    sections = {
+        name: [x for x in settings_of(SECTIONS[name]) if x.name not in derived]
+        for name, derived in _DERIVED.items()
+    }
+    sections["trainer"] += [fleet[name] for name in _OF_CORPUS]
+    schema = (CHART / "values.schema.json").read_text(encoding="utf-8")
+    for name, settings in sections.items():
+        rows = ",\n".join(f'        "{x.name}": {json.dumps(_schema_of(x))}' for x in settings)
+        properties = rf'(?s)(\n    "{name}": {{.*?"properties": {{\n).*?(\n      }})'
+        schema = re.sub(properties, rf"\1{rows}\2", schema, count=1)
+    integrations = json.dumps({"enum": ["", *fleet["integration"].choices]})
+    schema = re.sub(r'(?m)(?<=^    "integration": ).*(?=,$)', integrations, schema)
+    lines = ["# Made from the settings' declarations by `make manifests`; a test compares."]
+    for name, settings in sections.items():
+        lines.append(f"{name}:")
+        for x in settings:
+            facts = {"default": x.default} | ({"choices": x.choices} if x.choices else {})
+            lines.append(f"  {x.name}: {json.dumps(facts)}")
+    return {
+        CHART / "values.schema.json": schema,
+        CHART / "files" / "settings.yaml": "\n".join(lines) + "\n",
+    }
+
+
+def _schema_of(setting: Setting) -> dict[str, object]:
+    """Choices are left to validate.yaml, which accepts any spelling of them."""
+    if "off" in setting.choices:  # YAML reads an unquoted `off` as false.
+        return {"enum": [*setting.choices, False]}
+    bounds = dict(zip(("minimum", "maximum"), setting.bounds, strict=True))
+    return _SCHEMAS[setting.kind] | {k: x for k, x in bounds.items() if math.isfinite(x)}
+
+
 def main() -> int:
     """Writes the manifests."""
-    for path, content in (manifests() | versioned_files()).items():
+    for path, content in (manifests() | chart_files() | versioned_files()).items():
         path.write_text(content, encoding="utf-8")
         print(f"wrote {path.relative_to(ROOT)}")
     return 0

@@ -15,8 +15,9 @@ from typing import Any, Final, TypeVar
 import click
 
 from decoupled_diloco import fault_points
+from decoupled_diloco.config.fields import Group
 from decoupled_diloco.config.flags import CONTEXT_SETTINGS, KEYWORD
-from decoupled_diloco.config.help import GroupedCommand
+from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
@@ -38,48 +39,10 @@ _ONLY_OF_SERVE: Final = (
 _NOT_OF_SHARDS: Final = (*_ONLY_OF_SERVE, "peers", "key_file", "max_staged_mb", "max_peer_mb")
 _NOT_OF_OWNERS: Final = (*_ONLY_OF_SERVE, "store", "checkpoint_every")
 
-_SERVE_GROUPS: Final = {
-    "Main options": (
-        "config_file", "address", "store", "run_id", "num_learners", "quorum", "total_global_steps",
-        "http_address",
-    ),
-    "Rounds": (
-        "num_fragments", "sync_interval", "overlap", "strategy", "grace", "grace_gamma",
-        "grace_min", "startup_wait_s", "smoothing",
-    ),
-    "Merging and outer optimizer": (
-        "merge", "granularity", "outer_optimizer", "outer_learning_rate", "outer_momentum",
-        "outer_tile",
-        "max_outer_gradient_norm", "norm_bound_factor", "quarantine_after", "loss_tolerance",
-        "stall_after_s", "threads",
-    ),
-    "Compression": (
-        "codec_up", "codec_down", "error_feedback", "error_feedback_decay", "retained_updates",
-    ),
-    "Trainer and data": ("trainer_json_file", "data_mode", "data_length", "data_lease_length"),
-    "Durability and snapshots": (
-        "durability", "checkpoint_every", "snapshots", "snapshot_every", "keep_snapshots",
-        "snapshot_timeout_s",
-    ),
-    "Standbys and Redis": (
-        "peers", "advertise", "key_file", "replication", "lease_timeout_s", "redis",
-        "redis_min_replicas", "redis_password_file", "redis_sentinel_password_file", "redis_ca",
-        "redis_cert", "redis_key",
-    ),
-    "Shards": ("shard_addresses",),
-    "Security": (
-        "tls_cert", "tls_key", "tls_ca", "token_file", "known_tokens", "denied_file", "insecure",
-        "http_insecure",
-    ),
-    "Timeouts and limits": (
-        "heartbeat_interval_s", "heartbeat_timeout_s", "push_floor_s", "push_timeout_s",
-        "stream_timeout_s", "drain_s", "max_staged_mb", "max_peer_mb", "max_peer_streams",
-        "peer_message_rate",
-    ),
-    "Logs and monitoring": (
-        "log_format", "journal", "tape", "tape_dir", "tape_max_mb", "health_address",
-    ),
-}  # fmt: skip
+_MAIN_OPTIONS: Final = (
+    "config_file", "address", "store", "run_id", "num_learners", "quorum", "total_global_steps",
+    "http_address",
+)  # fmt: skip
 
 _config_option = click.option(
     "--config", "config_file", type=click.Path(path_type=Path), help="TOML file with settings."
@@ -91,10 +54,12 @@ def cli() -> None:
     """The synchronizer of Decoupled DiLoCo."""
 
 
-@cli.command(cls=GroupedCommand, groups=_SERVE_GROUPS)
+@cli.command(cls=GroupedCommand, main_options=_MAIN_OPTIONS)
 @_config_option
 @click.option(
     "--trainer-json-file",
+    cls=GroupedOption,
+    group=Group.TRAINER,
     type=click.Path(path_type=Path),
     help="File with the settings of the shipped trainer. They are sent to all learners.",
 )

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 from pathlib import Path
 
 from decoupled_diloco.codecs import MAX_PARTS
-from decoupled_diloco.config.fields import choice, setting
+from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.settings import SecuritySettings
+from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.rpc.limits import OWN_STREAMS, STREAMS_PER_RANK, PeerBounds
-from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
+from synchronizer_server.tape.levels import TAPE_LEVELS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,104 +32,158 @@ class ServerSettings(SecuritySettings):
         None,
         "directory or URL, such as s3://bucket/run, of the fleet's snapshots, shared by all "
         "synchronizers of a run [default: in the store]",
+        Group.SAVING,
     )
     durability: str = choice(
         "disk",
         "when a round is published. disk: after fsync; standby: after a standby acknowledges it, "
         "or else after fsync; async: without fsync, so a power cut may lose rounds",
+        Group.SAVING,
+        of=("disk", "standby", "async"),
     )
     checkpoint_every: int = setting(
         16,
         "merges of a fragment between two of its checkpoints; a lower value writes more, but needs "
         "less disk space and restarts faster",
+        Group.SAVING,
+        bounds=(1, inf),
     )
     redis: str | None = setting(
         None,
         "Redis for membership and the leader lease: redis://[user:password@]host:port, "
         "redis+sentinel://host:port,host:port/service or redis+cluster://host:port,host:port, with "
         "rediss for TLS; required with peers [default: membership is kept in memory]",
+        Group.STANDBYS,
         secret=True,
     )
     redis_min_replicas: int | None = setting(
         None,
         "Redis replicas that must acknowledge the leader lease and the in-sync set [default: 1 "
         "with Sentinel; otherwise 1 while the primary has a connected replica]",
+        Group.STANDBYS,
+        bounds=(0, inf),
     )
     redis_password_file: Path | None = setting(
         None,
         "file with the password of the Redis user, as in rediss://user@host:port; reloaded when "
         "it changes",
+        Group.STANDBYS,
     )
     redis_sentinel_password_file: Path | None = setting(
-        None, "file with the Sentinels' password, if they require another one than Redis"
+        None,
+        "file with the Sentinels' password, if they require another one than Redis",
+        Group.STANDBYS,
     )
     redis_ca: Path | None = setting(
-        None, "CA certificates trusted for rediss:// [default: the system's]"
+        None, "CA certificates trusted for rediss:// [default: the system's]", Group.STANDBYS
     )
-    redis_cert: Path | None = setting(None, "client certificate, if Redis requires one")
-    redis_key: Path | None = setting(None, "private key of redis_cert")
-    peers: str = setting("", "comma-separated addresses of the run's other synchronizers")
+    redis_cert: Path | None = setting(
+        None, "client certificate, if Redis requires one", Group.STANDBYS
+    )
+    redis_key: Path | None = setting(None, "private key of redis_cert", Group.STANDBYS)
+    peers: str = setting(
+        "", "comma-separated addresses of the run's other synchronizers", Group.STANDBYS
+    )
     shard_addresses: str = setting(
         "",
         "comma-separated addresses of this synchronizer's shards, always in the same order "
         "[default: it holds the model itself]",
+        Group.SHARDS,
     )
     advertise: str = setting(
-        "", "host:port that learners and peers connect to [default: the address]"
+        "", "host:port that learners and peers connect to [default: the address]", Group.STANDBYS
     )
     key_file: Path | None = setting(
-        None, "file with the secret that signs leadership claims; the same for all synchronizers"
+        None,
+        "file with the secret that signs leadership claims; the same for all synchronizers",
+        Group.STANDBYS,
     )
-    journal: Path | None = setting(None, "file to write events to as JSON lines [default: none]")
-    tape: str = choice("on", TAPE_HELP)
-    tape_dir: Path | None = setting(None, "directory of the tape [default: in the store]")
+    journal: Path | None = setting(
+        None, "file to write events to as JSON lines [default: none]", Group.MONITORING
+    )
+    tape: str = choice(
+        "on",
+        "on: record what an exact replay needs; full: also record every input of the core, which "
+        "is many times larger; off: record no tape",
+        Group.MONITORING,
+        of=TAPE_LEVELS,
+    )
+    tape_dir: Path | None = setting(
+        None, "directory of the tape [default: in the store]", Group.MONITORING
+    )
     tape_max_mb: int = setting(
         256,
         "maximum size of the tape in MiB, capped at a twentieth of its volume; beyond that, the "
         "middle of the run is dropped",
+        Group.MONITORING,
+        bounds=(1, inf),
     )
     health_address: str | None = setting(
-        None, "host:port of an extra plaintext port that serves only health checks"
+        None,
+        "host:port of an extra plaintext port that serves only health checks",
+        Group.MONITORING,
     )
     http_address: str | None = setting(
         None, "host:port of the read-only status page and metrics, in plain HTTP [default: none]"
     )
     http_insecure: bool = setting(
-        False, "allow the plain HTTP status page beyond loopback while gRPC still requires TLS"
+        False,
+        "allow the plain HTTP status page beyond loopback while gRPC still requires TLS",
+        Group.SECURITY,
     )
     known_tokens: Path | None = setting(
         None,
         "file of accepted bearer tokens; if set, clients authenticate with a token instead of a "
         "certificate",
+        Group.SECURITY,
     )
-    drain_s: float = setting(10.0, "seconds that rounds in flight get to finish after SIGTERM")
-    max_staged_mb: int = setting(2048, "maximum MiB of pushes in flight; further pushes wait")
+    drain_s: float = setting(
+        10.0,
+        "seconds that rounds in flight get to finish after SIGTERM",
+        Group.LIMITS,
+        bounds=(0.0, inf),
+    )
+    max_staged_mb: int = setting(
+        2048, "maximum MiB of pushes in flight; further pushes wait", Group.LIMITS, bounds=(1, inf)
+    )
     max_peer_mb: int = setting(
         512,
         "maximum MiB of pushes in flight from one learner, and of updates in flight to it; a "
         "single larger transfer is allowed on its own",
+        Group.LIMITS,
+        bounds=(1, inf),
     )
     max_peer_streams: int = setting(
         64,
         "maximum open calls and streams per peer, identified by certificate or token; raised to "
         "at least 4 x overlap + 32, which its pushes may need; an island needs 16 plus 4 for each "
         "rank that connects",
+        Group.LIMITS,
+        bounds=(1, inf),
     )
     peer_message_rate: float = setting(
         1000.0,
         "maximum messages read per second from one peer, excluding tensor chunks; bursts of ten "
         "times as many are allowed, and most calls count as 20 messages",
+        Group.LIMITS,
+        bounds=(10.0, inf),
     )
     stream_timeout_s: float = setting(
-        120.0, "seconds that a peer may leave a message unread before its stream is closed"
+        120.0,
+        "seconds that a peer may leave a message unread before its stream is closed",
+        Group.LIMITS,
+        bounds=(1.0, inf),
     )
     denied_file: Path | None = setting(
         None,
         "file of peers to refuse even with valid credentials, one role/name per line; reloaded "
         "when it changes",
+        Group.SECURITY,
     )
-    threads: int = setting(1, "threads for merging; no result depends on their number")
-    log_format: str = choice("text", "text or json")
+    threads: int = setting(
+        1, "threads for merging; no result depends on their number", Group.MERGING, bounds=(1, inf)
+    )
+    log_format: str = choice("text", "format of the log", Group.MONITORING, of=LOG_FORMATS)
 
     @property
     def peer_addresses(self) -> tuple[str, ...]:
@@ -166,25 +222,7 @@ class ServerSettings(SecuritySettings):
                 parse_address(plain)
         self._check_shards()
         self._check_security()
-        for name, allowed in (
-            ("durability", ("disk", "standby", "async")),
-            ("tape", TAPE_LEVELS),
-            ("log_format", ("text", "json")),
-        ):
-            value = getattr(self, name)
-            if value not in allowed:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {value!r}; one of {', '.join(allowed)}"
-                )
-        for name, low in (
-            ("drain_s", 0.0), ("max_staged_mb", 1), ("max_peer_mb", 1), ("max_peer_streams", 1),
-            ("peer_message_rate", 10.0), ("stream_timeout_s", 1.0), ("threads", 1),
-            ("tape_max_mb", 1), ("checkpoint_every", 1),
-        ):  # fmt: skip
-            if not getattr(self, name) >= low:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {getattr(self, name)}; at least {low}"
-                )
+        check_limits(self)
 
     def _check_shards(self) -> None:
         try:
@@ -230,11 +268,6 @@ class ServerSettings(SecuritySettings):
                 Reason.CONFIG_CONFLICT,
                 "denied_file is given without tls_cert: plaintext connections carry no peer name, "
                 "so no peer would be refused",
-            )
-        if self.redis_min_replicas is not None and self.redis_min_replicas < 0:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"redis_min_replicas is {self.redis_min_replicas}; it must be 0 or more",
             )
         if (self.redis_cert is None) != (self.redis_key is None):
             raise UsageError(

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Final
 
 import click
 
-from decoupled_diloco.config.fields import settings_of, toml_value
+from decoupled_diloco.config.fields import newer_defaults, toml_value
 from decoupled_diloco.config.loading import click_options
+from decoupled_diloco.layout import AUTO
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.command_argument import TakesFiles
@@ -19,10 +19,6 @@ from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import write_key
 from diloco_fleet.run_files import RunFiles, hold_run
 from learner_client.train.stopping import stop_on_signals
-
-_NEWER_DEFAULTS: Final = frozenset(
-    {"strategy", "error_feedback_decay", "outer_tile", "loss_tolerance", "stall_after_s"}
-)
 
 
 @click.command(cls=TakesFiles)
@@ -88,7 +84,7 @@ def command(
 def _synchronizer_toml(resolved: Resolved) -> str:
     """Returns section ``[run]`` without the defaults that an earlier release would refuse."""
     text = resolved.run.to_toml()
-    for setting in settings_of(RunSettings):
-        if setting.name in _NEWER_DEFAULTS:
-            text = text.replace(f"{setting.name} = {toml_value(setting.default)}\n", "")
+    # Release 0.1.0 knows the strategy, but not its default.
+    for name, value in (newer_defaults(RunSettings) | {"strategy": AUTO}).items():
+        text = text.replace(f"\n{name} = {toml_value(value)}\n", "\n")
     return text

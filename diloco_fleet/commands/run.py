@@ -14,17 +14,17 @@ from typing import cast
 import click
 from rich.console import Console
 
+from decoupled_diloco.config.fields import Group, settings_of
 from decoupled_diloco.config.flags import INTEGER, KEYWORD
-from decoupled_diloco.config.help import GroupedCommand
-from decoupled_diloco.config.loading import click_options
+from decoupled_diloco.config.help import GroupedCommand, GroupedOption
+from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.endings import LOOP_ADVICE, describe_early_end, is_early
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
-from diloco_fleet.local.corpus_options import CORPUS_FLAGS, corpus_options, refuse_on_resume
+from diloco_fleet.local.corpus_options import refuse_on_resume
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
@@ -32,7 +32,7 @@ from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with
 from diloco_fleet.local.process import Restart, RestartPolicy
 from diloco_fleet.local.restore import resume_from
 from diloco_fleet.local.settings import (
-    FleetSettings,
+    SECTIONS,
     Resolved,
     resolve,
     resolve_resumed,
@@ -61,66 +61,26 @@ from diloco_fleet.run_files import (
 from diloco_fleet.view.director import Director
 from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
-from learner_client.train.presets import PRESETS
-from learner_client.train.settings import TrainSettings
 
-_RUN_FLAGS = (
-    "quorum",
-    "grace",
-    "num_fragments",
-    "sync_interval",
-    "merge",
-    "outer_optimizer",
-    "codec_up",
-    "codec_down",
-    "error_feedback",
-    "error_feedback_decay",
-    "replication",
-    "data_mode",
-    "snapshot_every",
-)
-_DECLARED_HERE = ("run_id", "num_learners", "total_global_steps", "trainer_json")
-_FLEET_FLAGS = (
-    *("pace", "slow_learner", "restart", "max_restarts", "recover", "tape"),
-    *("redis", "standby", "shards", "owners", "device", "evaluate_every", "port", "tracker"),
-    *("integration", "gpus_per_learner", "checkpoints", "checkpoint_every_s", "snapshots"),
-    *("step_timeout_s", "stop_timeout_s", "fail_if_ended_early"),
+_MAIN_OPTIONS = (
+    *("num_learners", "total_global_steps", "run_id", "resume", "config", "integration"),
+    *("device", "sync_interval", "codec_up", "standby", "preset", "data"),
 )
 
-_HELP_GROUPS = {
-    "Main options": (
-        *("num_learners", "total_global_steps", "run_id", "run_dir", "resume", "config"),
-        *("integration", "device", "gpus_per_learner"),
-    ),
-    "Shipped trainer (without a COMMAND)": (
-        *("preset", *CORPUS_FLAGS, "batch_size", "sequence_length", "learning_rate"),
-        *("inner_optimizer", "precision", "seed", "evaluate_every", "tracker"),
-    ),
-    "Synchronization": (
-        *("sync_interval", "num_fragments", "quorum", "grace", "merge", "outer_optimizer"),
-        "data_mode",
-    ),
-    "Bandwidth": ("codec_up", "codec_down", "error_feedback", "error_feedback_decay"),
-    "Large models": ("shards", "owners"),
-    "Fault tolerance": (
-        *("restart", "max_restarts", "step_timeout_s", "stop_timeout_s"),
-        *("fail_if_ended_early", "standby", "redis", "replication"),
-    ),
-    "Checkpoints and snapshots": (
-        *("recover", "checkpoints", "checkpoint_every_s"),
-        *("snapshots", "snapshot_every", "snapshot", "skip_data"),
-    ),
-    "Experiments": ("pace", "slow_learner", "tape"),
-}
 
-_TRAINER = TrainSettings()
+def _grouped_options(command: CommandT) -> CommandT:
+    """Adds a flag for each setting that has a group."""
+    for cls in reversed([*SECTIONS.values()]):
+        names = [setting.name for setting in settings_of(cls) if setting.group]
+        command = click_options(cls, include=names)(command)
+    return command
 
 
 class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     """Groups the options in ``--help`` and accepts a trailing ``-- COMMAND``."""
 
 
-@click.command(cls=_RunCommand, groups=_HELP_GROUPS)
+@click.command(cls=_RunCommand, main_options=_MAIN_OPTIONS, is_brief=True)
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
@@ -140,31 +100,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     type=INTEGER,
     help="length of the run, T; 0 runs until stopped [default: 800]",
 )
-@click_options(RunSettings, include=_RUN_FLAGS)
-@click_options(RunSettings, exclude=(*_RUN_FLAGS, *_DECLARED_HERE), hidden=True)
-@click.option("--preset", help=f"model: {', '.join(PRESETS)} [default: {_TRAINER.preset}]")
-@corpus_options
-@click.option(
-    "--batch-size", type=INTEGER, help=f"sequences per inner step [default: {_TRAINER.batch_size}]"
-)
-@click.option(
-    "--sequence-length",
-    type=INTEGER,
-    help=f"tokens per sequence [default: {_TRAINER.sequence_length}]",
-)
-@click.option(
-    "--learning-rate",
-    type=float,
-    help=f"peak inner learning rate [default: {_TRAINER.learning_rate}]",
-)
-@click.option("--inner-optimizer", help=f"adamw or muon [default: {_TRAINER.inner_optimizer}]")
-@click.option("--precision", help=f"fp32 or bf16 [default: {_TRAINER.precision}]")
-@click.option(
-    "--seed",
-    type=INTEGER,
-    help=f"seed of the weights and the data order [default: {_TRAINER.seed}]",
-)
-@click_options(FleetSettings, include=_FLEET_FLAGS)
+@_grouped_options
 @click.option(
     "--name", "--run-id", "run_id", help="id of the run [default: the date and a random word]"
 )
@@ -176,18 +112,24 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
 @click.option("--resume", is_flag=True, help="resume the run given by --name or --run-dir")
 @click.option(
     "--snapshot",
+    cls=GroupedOption,
+    group=Group.SAVING,
     type=KEYWORD,
     help="restore this snapshot of the fleet: latest, TERM.STEP or STEP; needs --resume, or "
     "--name and --snapshots if the run directory is lost",
 )
 @click.option(
     "--skip-data",
+    cls=GroupedOption,
+    group=Group.SAVING,
     metavar="discarded|SAMPLES",
     help="with --snapshot and data leases, skip the data of the discarded rounds, or this many "
     "samples",
 )
 @click.option(
     "--log-format",
+    cls=GroupedOption,
+    group=Group.MONITORING,
     type=click.Choice(LOG_FORMATS),
     default="text",
     show_default=True,
@@ -213,9 +155,8 @@ def command(
     Starts a synchronizer and the learners, restarts processes that die, shows progress, and writes
     logs and a report to the run directory. Press Ctrl-C once to stop cleanly, twice to kill.
 
-    Flags override DILOCO_* environment variables, which override the --config file. Each setting
-    of [run] also has the flag that `diloco-synchronizer serve` shows. Put others in the file.
-    With --resume, a setting that is not given keeps its value.
+    Flags override DILOCO_* environment variables, which override the --config file. With
+    --resume, a setting that is not given keeps its value.
     """
     if skip_data is not None and snapshot is None:
         raise UsageError(

@@ -7,22 +7,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-import click
-
 from decoupled_diloco.config.fields import toml_value
 from decoupled_diloco.config.loading import CommandT, click_options, read_section
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.local.settings import SECTIONS, FleetSettings, Resolved, stored_fleet
 from learner_client.train.corpus import CorpusInfo
+from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.streams import without_credentials
 
-_OF_TRAINER: Final = {
-    "model": "Hugging Face architecture to train instead of a preset: a name on the hub, a folder "
-    "or a config.json",
-    "init_from": "Hugging Face model whose weights the run starts from; the default of --model",
-    "tokenizer": "bytes, or a Hugging Face tokenizer: a name on the hub, a folder or a "
-    "tokenizer.json [default: bytes, or the model's own]",
-}
+_OF_TRAINER: Final = ("model", "init_from", "tokenizer")
 READING: Final = (
     *("data_weights", "held_out_data", "text_field"),
     *("token_dtype", "max_bad_fraction", "corpus_format"),
@@ -35,9 +28,7 @@ CORPUS_FLAGS: Final = (*_OF_TRAINER, *_OF_FLEET)
 def corpus_options(command: CommandT) -> CommandT:
     """Adds an option for each of `CORPUS_FLAGS`."""
     command = click_options(FleetSettings, include=_OF_FLEET)(command)
-    for name, help_text in reversed(_OF_TRAINER.items()):
-        command = click.option(_flag(name), metavar="NAME_OR_PATH", help=help_text)(command)
-    return command
+    return click_options(TrainSettings, include=_OF_TRAINER)(command)
 
 
 def refuse_on_resume(flags: Mapping[str, object]) -> None:

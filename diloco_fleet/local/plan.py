@@ -31,6 +31,7 @@ from diloco_fleet.local.user_command import (
     num_ranks,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, shard_name
+from learner_client.config.settings import PassedSettings
 from learner_client.integrations.trackers import check_trackers
 from learner_client.launcher.environment import command_variables, setting_variables
 
@@ -142,20 +143,25 @@ class _Planner:
     def learner_variables(self, index: int, address: str) -> dict[str, str]:
         """The variables that connect any learner to the fleet, whatever its program."""
         fleet = self.resolved.fleet.value
-        values: dict[str, object] = {
+        values = {
+            x.name: value
+            for x in settings_of(PassedSettings)
+            if (value := getattr(fleet, x.name)) != x.default
+        }
+        values |= {
             "address": address,
             "learner_id": _learner_name(index),
-            "recover": fleet.recover,
+            "recover": fleet.recover,  # A script has another default.
             "snapshots": self.snapshots,
             "stop_timeout_s": fleet.time_to_save_s,
         }
-        if fleet.recover != "params":
+        if fleet.recover == "params":
+            values.pop("checkpoints", None)
+        else:
             values["checkpoints"] = fleet.checkpoints or self.files.checkpoints
             values["checkpoint_every_s"] = fleet.checkpoint_every_s
         if fleet.step_timeout_s:
             values["step_timeout_s"] = fleet.step_timeout_s
-        if fleet.pace:
-            values["pace"] = fleet.pace
         if factor := fleet.slow_factors().get(index):
             values["slow"] = factor
         return setting_variables(values)

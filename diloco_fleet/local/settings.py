@@ -15,7 +15,16 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, get_args
 
-from decoupled_diloco.config.fields import choice, parse_value, setting, settings_of, toml_value
+from decoupled_diloco.config.fields import (
+    Group,
+    check_limits,
+    choice,
+    parse_value,
+    same_as,
+    setting,
+    settings_of,
+    toml_value,
+)
 from decoupled_diloco.config.loading import (
     ENV_PREFIX,
     Loaded,
@@ -32,11 +41,11 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
 from learner_client.config.command_line import split_command
-from learner_client.config.settings import INTEGRATION_HELP, RECOVER_MODES, check_integration
+from learner_client.config.settings import ClientSettings, LauncherSettings
 from learner_client.train.presets import preset_named
 from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
-from synchronizer_server.tape.levels import TAPE_HELP, TAPE_LEVELS
+from synchronizer_server.settings import ServerSettings
 
 COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory")
 """Settings of the fleet that describe a user's command."""
@@ -46,7 +55,7 @@ _EXIT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FleetSettings:
+class FleetSettings(LauncherSettings):
     """Settings that apply only to the processes on this machine.
 
     Raises:
@@ -56,146 +65,122 @@ class FleetSettings:
     command: tuple[str, ...] = setting(
         (), "program and arguments of every learner, as given after --; unset: shipped trainer"
     )
-    integration: str = choice("", INTEGRATION_HELP)
     directory: Path | None = setting(
         None, "working directory of the command; unset uses the directory in which the run began"
     )
     gpus_per_learner: int = setting(
-        0, "GPUs for each copy of the command; 0 uses torchrun's --nproc-per-node, or else 1"
+        0,
+        "GPUs for each copy of the command; 0 uses torchrun's --nproc-per-node, or else 1",
+        Group.COMMAND,
+        bounds=(0, 1024),
     )
     data: tuple[str, ...] = setting(
         (),
         "files, folders, glob patterns or URLs to train on: text, JSON, CSV, Parquet, Arrow or "
         "token shards, or .npz for vit presets; unset uses Python's documentation, or digits",
+        Group.TRAINER,
     )
     data_weights: tuple[str, ...] = setting(
-        (), "share of the training tokens for each source of data, as in 7,3; unset mixes by size"
+        (),
+        "share of the training tokens for each source of data, as in 7,3; unset mixes by size",
+        Group.TRAINER,
     )
     held_out_data: tuple[str, ...] = setting(
         (),
         "sources to evaluate on; a folder gives its validation split; unset holds out a part of "
         "the data",
+        Group.TRAINER,
     )
     token_dtype: str = choice(
-        "auto", "type of the ids in token shards without header or index, such as uint16 or int32"
+        "auto",
+        "type of the ids in token shards without header or index, such as uint16 or int32",
+        Group.TRAINER,
     )
     corpus_format: str = choice(
         "auto",
         "packed copies all tokens into one file; indexed trains on token shards where they lie; "
         "auto is indexed with data_weights, and in diloco run from 1 GiB of data",
+        Group.TRAINER,
     )
-    data_cache_mb: int = setting(
-        1024, "memory of each learner for the blocks of an indexed corpus, in MB"
+    text_field: str = setting(
+        "text", "field or column of the data's records that holds the text", Group.TRAINER
     )
-    text_field: str = setting("text", "field or column of the data's records that holds the text")
     max_bad_fraction: float = setting(
-        MAX_BAD_FRACTION, "share of the data's records that may be skipped as unreadable"
-    )
-    pace: float = setting(
-        0.0, "minimum seconds per inner step, so that a shortage of cores does not distort timings"
+        MAX_BAD_FRACTION,
+        "share of the data's records that may be skipped as unreadable",
+        Group.TRAINER,
+        bounds=(0.0, 1.0),
     )
     slow_learner: tuple[str, ...] = setting(
-        (), "I:FACTOR runs learner I at that fraction of its speed, as in 2:0.5"
+        (), "I:FACTOR runs learner I at that fraction of its speed, as in 2:0.5", Group.EXPERIMENTS
     )
     restart: str = choice(
-        Restart.ALWAYS.value, "when to restart a process that exits: always, on-failure or never"
+        Restart.ALWAYS.value, "when to restart a process that exits", Group.FAULTS, of=Restart
     )
     max_restarts: int = setting(
-        10, "give up on a process after this many restarts in a row that each last under 30 s"
+        10,
+        "give up on a process after this many restarts in a row that each last under 30 s",
+        Group.FAULTS,
+        bounds=(0, 1_000_000),
     )
     restart_wait_s: float = setting(
-        15.0, "maximum delay before a restart, in seconds; the delay doubles up to this"
+        15.0,
+        "maximum delay before a restart, in seconds; the delay doubles up to this",
+        bounds=(0.1, 86400.0),
     )
-    fail_if_ended_early: bool = setting(
-        False, "exit with 64 if the commands end by themselves before 90 % of the global steps"
-    )
-    recover: str = choice(
-        "peer",
-        "source of a restarted learner's optimizer state: peer (another learner, or else its own "
-        "checkpoint), checkpoint (the reverse order) or params (none, and no checkpoints)",
-    )
-    checkpoints: Path | Url | None = setting(
-        None, "directory or URL of the learners' own checkpoints; unset uses the run directory"
-    )
-    checkpoint_every_s: float = setting(60.0, "seconds between two checkpoints of a learner")
-    snapshots: Path | Url | None = setting(
-        None, "directory or URL of the fleet's snapshots; unset uses the run directory"
-    )
-    step_timeout_s: float | None = setting(
-        None, "seconds without progress after which a hung learner is restarted; off if unset"
-    )
-    stop_timeout_s: float | None = setting(
-        None,
-        "seconds that a learner gets after SIGTERM to finish its step and save, which extends "
-        "drain_s if necessary; unset uses drain_s less 5 s",
-    )
-    tracker: tuple[str, ...] = choice(
-        (), "tensorboard or wandb (offline); logs every learner's curves to the run directory"
+    step_timeout_s: float | None = same_as(ClientSettings, "step_timeout_s", default=None)
+    stop_timeout_s: float | None = same_as(
+        ClientSettings,
+        "stop_timeout_s",
+        default=None,
+        note="it extends drain_s if necessary; unset uses drain_s less 5 s",
     )
     redis: str | None = setting(
         None,
         "redis://HOST:PORT for membership and the leader lease; unset keeps them in memory, or "
         "starts a Redis if there is a standby",
+        Group.STANDBYS,
         secret=True,
     )
     standby: bool = setting(
-        False, "run a second synchronizer for failover; needs --redis, or redis-server on PATH"
+        False,
+        "run a second synchronizer for failover; needs --redis, or redis-server on PATH",
+        Group.STANDBYS,
     )
     shards: int = setting(
         1,
         "processes among which each synchronizer divides the global model; 1 keeps it in the "
         "synchronizer; see docs/scale-out.md",
+        Group.SHARDS,
+        bounds=(1, MAX_SHARDS),
     )
-    owners: int | None = setting(None, "deprecated: N stands for --shards N+1")
-    device: str = choice("auto", "auto, cpu, cuda (learner i uses cuda:(i mod n)) or cuda:0")
+    owners: int | None = setting(
+        None, "deprecated: N stands for --shards N+1", Group.SHARDS, bounds=(0, MAX_SHARDS - 1)
+    )
     evaluate_every: int = setting(
-        50, "global steps between evaluations; frequent evaluations occupy a core"
+        50,
+        "global steps between evaluations; frequent evaluations occupy a core",
+        Group.TRAINER,
+        bounds=(1, 1_000_000_000),
     )
-    tape: str = choice("on", TAPE_HELP)
-    port: int = setting(0, "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one")
-    drain_s: float = setting(30.0, "seconds between SIGTERM and SIGKILL when stopping a process")
+    tape: str = same_as(ServerSettings, "tape")
+    port: int = setting(
+        0,
+        "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one",
+        Group.OTHER,
+        bounds=(0, 65535),
+    )
+    drain_s: float = setting(
+        30.0, "seconds between SIGTERM and SIGKILL when stopping a process", bounds=(0.1, 86400.0)
+    )
     finish_s: float = setting(
-        300.0, "seconds that the other learners and the evaluator get after one learner finishes"
+        300.0,
+        "seconds that the other learners and the evaluator get after one learner finishes",
+        bounds=(0.1, 86400.0),
     )
 
     def __post_init__(self) -> None:
-        if self.restart not in tuple(Restart):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"restart is {self.restart!r}; use one of {', '.join(Restart)}",
-            )
-        if self.recover not in RECOVER_MODES:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"recover is {self.recover!r}; use one of {', '.join(RECOVER_MODES)}",
-            )
-        check_integration(self.integration)
-        if self.tape not in TAPE_LEVELS:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"tape is {self.tape!r}; use one of {', '.join(TAPE_LEVELS)}"
-            )
-        for name, low, high in (
-            ("max_bad_fraction", 0.0, 1.0),
-            ("data_cache_mb", 1, 10_000_000),
-            ("pace", 0.0, 3600.0),
-            ("max_restarts", 0, 1_000_000),
-            ("checkpoint_every_s", 0.0, 1e6),
-            ("step_timeout_s", 0.0, 1e6),
-            ("stop_timeout_s", 0.0, 86400.0),
-            ("evaluate_every", 1, 1_000_000_000),
-            ("owners", 0, MAX_SHARDS - 1),
-            ("shards", 1, MAX_SHARDS),
-            ("gpus_per_learner", 0, 1024),
-            ("port", 0, 65535),
-            ("restart_wait_s", 0.1, 86400.0),
-            ("drain_s", 0.1, 86400.0),
-            ("finish_s", 0.1, 86400.0),
-        ):
-            value = getattr(self, name)
-            if value is not None and not low <= value <= high:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {value}; it must be between {low} and {high}"
-                )
+        check_limits(self)
         self.slow_factors()
 
     @property
@@ -246,10 +231,7 @@ class FleetSettings:
 _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "run.data_length"})
 """Settings in a run's file that are derived from other settings."""
 
-TRAINER_ONLY: Final = (
-    *("data", "text_field", "max_bad_fraction", "evaluate_every", "tracker"),
-    *("data_weights", "held_out_data", "token_dtype", "corpus_format", "data_cache_mb"),
-)
+TRAINER_ONLY: Final = tuple(x.name for x in settings_of(FleetSettings) if x.group is Group.TRAINER)
 """Settings of ``[fleet]`` that only the shipped trainer and its evaluator read."""
 
 SECTIONS: Final[Mapping[str, type[Any]]] = MappingProxyType(

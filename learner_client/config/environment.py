@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from decoupled_diloco.config.fields import choice, setting, settings_of
+from decoupled_diloco.config.fields import choice, same_as, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import ClientSettings
@@ -15,8 +15,8 @@ from learner_client.config.settings import ClientSettings
 class ScriptSettings(ClientSettings):
     """Settings that ``Learner`` reads from the environment when an argument is omitted."""
 
-    address: str = setting("", "host:port of the synchronizer, or several separated by commas")
-    recover: str = choice("params", "params, peer or checkpoint; peer if checkpoints is set")
+    address: str = same_as(ClientSettings, "address", default="")
+    recover: str = same_as(ClientSettings, "recover", default="params")
     frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
 
     def frozen_mode(self, learner_id: str | None) -> str | None:

@@ -10,20 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import choice
+from decoupled_diloco.config.fields import Group, check_limits, choice, newer_defaults, setting
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.presets import preset_named
+from learner_client.train.presets import PRESETS, preset_named
 from learner_client.train.tokenizer import BYTES
 
-PRECISIONS: Final = ("fp32", "bf16")
-INNER_OPTIMIZERS: Final = ("adamw", "muon")
-_ADDED_LATER: Final = (
-    "inner_optimizer",
-    "load_balancing_weight",
-    "model",
-    "init_from",
-    "muon_momentum",
-)
+_SINCE_PROTOCOL_2: Final = ("inner_optimizer", "load_balancing_weight")
 """Trainers of protocol 1 reject these names, so they are served only if not at their defaults."""
 
 
@@ -31,72 +23,81 @@ _ADDED_LATER: Final = (
 class TrainSettings:
     """Training settings that all learners of a run share. The defaults suit a few CPU cores.
 
-    Attributes:
-        preset: kind and size of the model, see ``presets.PRESETS``.
-        model: a Hugging Face architecture to train instead of a preset: a name on the hub, a
-            folder or a config.json.
-        init_from: a Hugging Face model whose weights the run starts from; the default of ``model``.
-        sequence_length: tokens per sequence. Ignored for images.
-        batch_size: sequences, or images, per inner step.
-        inner_optimizer: ``adamw``, or ``muon`` for the matrices of the blocks and AdamW for the
-            rest.
-        learning_rate: peak of the inner learning rate. Its default is 6e-4 with ``model``, and 1e-4
-            with ``init_from``.
-        warmup_steps: global steps of linear warm-up.
-        min_learning_rate_ratio: learning rate at the end, as a share of the peak.
-        weight_decay: decoupled, for matrices.
-        beta1: AdamW's first beta.
-        beta2: AdamW's second beta.
-        muon_momentum: Muon's momentum.
-        gradient_clip: largest norm of an inner gradient; 0 for no clipping.
-        load_balancing_weight: weight of the auxiliary loss of a mixture of experts.
-        precision: ``fp32``, or ``bf16`` for autocast over fp32 parameters.
-        seed: seed for the initialization and the data order.
-        tokenizer: ``bytes``, or a Hugging Face tokenizer: a name on the hub, a folder or a
-            tokenizer.json. A Hugging Face model defaults to its own.
-        total_global_steps: length of the schedule.
-        num_shards: planned learners; each trains on a shard of its own.
-        corpus_hash: hash of the run's corpus; empty until it is written.
-
     Raises:
         UsageError: CONFIG_INVALID for an invalid value, CONFIG_CONFLICT for conflicting values.
     """
 
-    preset: str = choice("tiny")
-    model: str = ""
-    init_from: str = ""
-    sequence_length: int = 128
-    batch_size: int = 6
-    inner_optimizer: str = choice("adamw")
-    learning_rate: float = 3e-3
-    warmup_steps: int = 40
-    min_learning_rate_ratio: float = 0.05
-    weight_decay: float = 0.1
-    beta1: float = 0.9
-    beta2: float = 0.95
-    muon_momentum: float = 0.95
-    gradient_clip: float = 1.0
-    load_balancing_weight: float = 0.01
-    precision: str = choice("fp32")
-    seed: int = 0
-    tokenizer: str = BYTES
-    total_global_steps: int = 800
-    num_shards: int = 4
-    corpus_hash: str = ""
+    preset: str = choice("tiny", f"model: {', '.join(PRESETS)}", Group.TRAINER)
+    model: str = setting(
+        "",
+        "Hugging Face architecture to train instead of a preset: a name on the hub, a folder or a "
+        "config.json",
+        Group.TRAINER,
+        since="0.2.0",
+    )
+    init_from: str = setting(
+        "",
+        "Hugging Face model whose weights the run starts from; the default of model",
+        Group.TRAINER,
+        since="0.2.0",
+    )
+    sequence_length: int = setting(
+        128, "tokens per sequence; ignored for images", Group.TRAINER, bounds=(2, 1 << 20)
+    )
+    batch_size: int = setting(
+        6, "sequences, or images, per inner step", Group.TRAINER, bounds=(1, 1 << 20)
+    )
+    inner_optimizer: str = choice(
+        "adamw",
+        "muon applies to the matrices of the blocks, and leaves the rest to AdamW",
+        Group.TRAINER,
+        of=("adamw", "muon"),
+    )
+    learning_rate: float = setting(
+        3e-3,
+        "peak inner learning rate; its default is 6e-4 with model, and 1e-4 with init_from",
+        Group.TRAINER,
+        bounds=(0.0, 10.0),
+    )
+    warmup_steps: int = setting(40, "global steps of linear warm-up", bounds=(0, 1 << 40))
+    min_learning_rate_ratio: float = setting(
+        0.05, "learning rate at the end, as a share of the peak", bounds=(0.0, 1.0)
+    )
+    weight_decay: float = setting(0.1, "decoupled, for matrices", bounds=(0.0, 10.0))
+    beta1: float = setting(0.9, "AdamW's first beta", bounds=(0.0, 0.9999))
+    beta2: float = setting(0.95, "AdamW's second beta", bounds=(0.0, 0.999999))
+    muon_momentum: float = setting(0.95, "Muon's momentum", bounds=(0.0, 0.9999), since="0.2.0")
+    gradient_clip: float = setting(
+        1.0, "largest norm of an inner gradient; 0 for no clipping", bounds=(0.0, 1e6)
+    )
+    load_balancing_weight: float = setting(
+        0.01, "weight of the auxiliary loss of a mixture of experts", bounds=(0.0, 10.0)
+    )
+    precision: str = choice(
+        "fp32", "bf16 is autocast over fp32 parameters", Group.TRAINER, of=("fp32", "bf16")
+    )
+    seed: int = setting(
+        0, "seed of the weights and the data order", Group.TRAINER, bounds=(0, (1 << 63) - 1)
+    )
+    tokenizer: str = setting(
+        BYTES,
+        "bytes, or a Hugging Face tokenizer: a name on the hub, a folder or a tokenizer.json; a "
+        "Hugging Face model defaults to its own",
+        Group.TRAINER,
+    )
+    total_global_steps: int = setting(800, "length of the schedule", bounds=(1, 1 << 40))
+    num_shards: int = setting(
+        4, "planned learners; each trains on a data shard of its own", bounds=(1, 1 << 20)
+    )
+    corpus_hash: str = setting("", "hash of the run's corpus; empty until it is written")
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
             self._check_type(field.name, str(field.type))
         preset_named(self.preset)
-        for name, low, high in _RANGES:
-            value = getattr(self, name)
-            if not low <= value <= high:
-                raise _invalid(name, value, f"a number from {low:g} to {high:g}")
+        check_limits(self)
         if self.learning_rate == 0.0:
             raise _invalid("learning_rate", self.learning_rate, "a number above 0")
-        for name, allowed in (("precision", PRECISIONS), ("inner_optimizer", INNER_OPTIMIZERS)):
-            if getattr(self, name) not in allowed:
-                raise _invalid(name, getattr(self, name), f"one of {', '.join(allowed)}")
         if not self.tokenizer:
             raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}', a name on the hub or a path")
         if self.architecture and self.preset != TrainSettings().preset:
@@ -145,7 +146,7 @@ class TrainSettings:
     def to_json(self) -> str:
         """Returns the settings as a JSON object. Newer settings are omitted at their defaults."""
         values, usual = dataclasses.asdict(self), TrainSettings()
-        for name in _ADDED_LATER:
+        for name in (*_SINCE_PROTOCOL_2, *newer_defaults(TrainSettings)):
             if values[name] == getattr(usual, name):
                 del values[name]
         return json.dumps(values)
@@ -189,24 +190,6 @@ class TrainSettings:
                     key=key,
                 )
         return cls(**values)
-
-
-_RANGES: Final = (
-    ("sequence_length", 2, 1 << 20),
-    ("batch_size", 1, 1 << 20),
-    ("learning_rate", 0.0, 10.0),
-    ("warmup_steps", 0, 1 << 40),
-    ("min_learning_rate_ratio", 0.0, 1.0),
-    ("weight_decay", 0.0, 10.0),
-    ("beta1", 0.0, 0.9999),
-    ("beta2", 0.0, 0.999999),
-    ("muon_momentum", 0.0, 0.9999),
-    ("gradient_clip", 0.0, 1e6),
-    ("load_balancing_weight", 0.0, 10.0),
-    ("seed", 0, (1 << 63) - 1),
-    ("total_global_steps", 1, 1 << 40),
-    ("num_shards", 1, 1 << 20),
-)
 
 
 def _invalid(name: str, value: object, wanted: str) -> UsageError:

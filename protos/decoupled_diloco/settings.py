@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Final
 
-from decoupled_diloco.config.fields import choice, setting
+from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 
-MERGE_METHODS: Final = ("rda", "average")
 OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco", "isoloco", "cgad")
 OUTER_DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
     "isoloco": {"outer_learning_rate": 0.7},
@@ -19,9 +18,6 @@ OUTER_DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
 }
 """The defaults that an outer optimizer changes, where settings come from flags and files."""
 _MAX_CGAD_RATE: Final = 0.2
-GRANULARITIES: Final = ("tensor", "fragment", "row")
-REPLICATIONS: Final = ("off", "one", "one-or-degrade")
-DATA_MODES: Final = ("shards", "leases")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,140 +35,241 @@ class RunSettings:
     num_learners: int = setting(
         4,
         "planned learners (M) and number of data shards; more can join only with data leases",
+        bounds=(1, inf),
         alias="--learners",
     )
     quorum: int = setting(
         1,
         "minimum number of learners per round (K); a higher value waits for slow or dead learners. "
         "Applies to a new run; change it live afterwards",
+        Group.ROUNDS,
+        bounds=(1, inf),
     )
     num_fragments: int = setting(
-        24, "number of fragments (P); reduced if the model has fewer tensors; must exceed overlap"
+        24,
+        "number of fragments (P); reduced if the model has fewer tensors; must exceed overlap",
+        Group.ROUNDS,
+        bounds=(1, inf),
     )
     sync_interval: int = setting(
-        24, "inner steps between merges of a fragment (H); a lower value sends data more often"
+        24,
+        "inner steps between merges of a fragment (H); a lower value sends data more often",
+        Group.ROUNDS,
+        bounds=(1, inf),
     )
     overlap: int = setting(
-        2, "rounds in flight, and inner steps a round may take without delaying learners (tau)"
+        2,
+        "rounds in flight, and inner steps a round may take without delaying learners (tau)",
+        Group.ROUNDS,
+        bounds=(1, inf),
     )
     strategy: str = choice(
         AUTO,
-        "how tensors are assigned to fragments: layer, tensor, balanced, sub-tensor, or auto, "
-        "which cuts tensors that are larger than a fragment and keeps the layout of a stored run",
+        "how tensors are assigned to fragments; auto cuts tensors that are larger than a fragment"
+        " and keeps the layout of a stored run",
+        Group.ROUNDS,
+        of=(AUTO, *Strategy),
     )
     grace: bool = setting(
-        True, "after the quorum is met, use spare time to wait for more learners to contribute"
+        True,
+        "after the quorum is met, use spare time to wait for more learners to contribute",
+        Group.ROUNDS,
     )
     grace_gamma: float = setting(
-        0.9, "fraction of the spare time that the grace window uses (gamma in the paper's Eq. 3)"
+        0.9,
+        "fraction of the spare time that the grace window uses (gamma in the paper's Eq. 3)",
+        Group.ROUNDS,
+        bounds=(0.0, 1.0),
     )
-    grace_min: float = setting(0.25, "minimum grace window, as a fraction of one inner step")
-    startup_wait_s: float = setting(60.0, "how long the first round waits for all planned learners")
-    smoothing: float = setting(0.2, "weight of the newest sample in moving averages of timings")
-    merge: str = choice("rda", "rda or average; embeddings are always averaged")
+    grace_min: float = setting(
+        0.25,
+        "minimum grace window, as a fraction of one inner step",
+        Group.ROUNDS,
+        bounds=(0.0, 1.0),
+    )
+    startup_wait_s: float = setting(
+        60.0,
+        "how long the first round waits for all planned learners",
+        Group.ROUNDS,
+        bounds=(0.0, inf),
+    )
+    smoothing: float = setting(
+        0.2,
+        "weight of the newest sample in moving averages of timings",
+        Group.ROUNDS,
+        bounds=(1e-3, 1.0),
+    )
+    merge: str = choice(
+        "rda",
+        "how outer gradients are combined; embeddings are always averaged",
+        Group.MERGING,
+        of=("rda", "average"),
+    )
     granularity: str = choice(
-        "tensor", "unit over which RDA computes norms: tensor, fragment or row"
+        "tensor",
+        "unit over which RDA computes norms",
+        Group.MERGING,
+        of=("tensor", "fragment", "row"),
     )
     outer_optimizer: str = choice(
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
         "gradients against the momentum; isoloco, which flattens the singular values of merged "
         "matrices; or cgad, which is Adam with stale outer gradients scaled down",
+        Group.MERGING,
     )
     outer_learning_rate: float = setting(
         0.4,
         "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
         "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco. "
         "isoloco and cgad have defaults of their own",
+        Group.MERGING,
+        bounds=(1e-9, 100.0),
     )
     outer_momentum: float = setting(
-        0.7, "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda"
+        0.7,
+        "Nesterov momentum of the outer SGD; 0 is plain SGD, 0.9 is far too high with rda",
+        Group.MERGING,
+        bounds=(0.0, 0.9999),
     )
     outer_tile: int = setting(
-        64, "limit of the shorter side of isoloco's tiles; the cost of a merge grows with it"
+        64,
+        "limit of the shorter side of isoloco's tiles; the cost of a merge grows with it",
+        Group.MERGING,
+        bounds=(2, inf),
+        since="0.2.0",
     )
     codec_up: str = choice(
         "bf16",
         "codec of outer gradients: fp32, bf16, int8, int4, e3m0, each also with +zstd; int2; "
         "or auto",
+        Group.BANDWIDTH,
     )
-    codec_down: str = choice("bf16", "codec of updates; same choices as codec_up")
+    codec_down: str = choice("bf16", "codec of updates; same choices as codec_up", Group.BANDWIDTH)
     error_feedback: bool = setting(
-        False, "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter"
+        False,
+        "learners add codec_up's rounding error to their next push; uses 4 bytes/parameter",
+        Group.BANDWIDTH,
     )
     error_feedback_decay: float = setting(
-        1.0, "factor on the rounding error that error_feedback adds; 1 keeps all of it"
+        1.0,
+        "factor on the rounding error that error_feedback adds; 1 keeps all of it",
+        Group.BANDWIDTH,
+        bounds=(0.0, 1.0),
+        since="0.2.0",
     )
     retained_updates: int = setting(
-        4, "updates kept per fragment, for lagging watchers and outer gradients on older bases"
+        4,
+        "updates kept per fragment, for lagging watchers and outer gradients on older bases",
+        Group.BANDWIDTH,
+        bounds=(1, inf),
     )
     max_outer_gradient_norm: float = setting(
-        1e4, "maximum L2 norm of a fragment's outer gradient; larger ones are refused"
+        1e4,
+        "maximum L2 norm of a fragment's outer gradient; larger ones are refused",
+        Group.FAULTS,
+        bounds=(1e-9, inf),
     )
     total_global_steps: int = setting(
-        0, "global steps of the run, T; 0 runs until it is stopped", alias="--global-steps"
+        0,
+        "global steps of the run, T; 0 runs until it is stopped",
+        bounds=(0, inf),
+        alias="--global-steps",
     )
-    heartbeat_interval_s: float = setting(1.0, "interval between a learner's heartbeats")
+    heartbeat_interval_s: float = setting(
+        1.0, "interval between a learner's heartbeats", Group.LIMITS, bounds=(0.01, 3600.0)
+    )
     heartbeat_timeout_s: float = setting(
-        5.0, "silence after which a learner no longer counts as live; use several intervals"
+        5.0,
+        "silence after which a learner no longer counts as live; use several intervals",
+        Group.LIMITS,
+        bounds=(0.02, 36000.0),
     )
     lease_timeout_s: float = setting(
         3.0,
         "duration of the leader lease, after which a silent leader is replaced; learners try "
         "other addresses after three times this long without an update",
+        Group.STANDBYS,
+        bounds=(0.1, 3600.0),
     )
     replication: str = choice(
         "one",
         "one: publish a round once every in-sync standby has it, and pause if neither the standby "
         "nor Redis is reachable; one-or-degrade: the same, but resume after lease_timeout_s; "
         "off: never wait for a standby",
+        Group.STANDBYS,
+        of=("off", "one", "one-or-degrade"),
     )
     quarantine_after: int = setting(
-        5, "consecutive failed pushes after which a learner is temporarily excluded; 0 disables"
+        5,
+        "consecutive failed pushes after which a learner is temporarily excluded; 0 disables",
+        Group.FAULTS,
+        bounds=(0, inf),
     )
     norm_bound_factor: float = setting(
-        50.0, "refuse an outer gradient whose norm is this many times the fragment's usual norm"
+        50.0,
+        "refuse an outer gradient whose norm is this many times the fragment's usual norm",
+        Group.FAULTS,
+        bounds=(1.0, inf),
     )
     loss_tolerance: float = setting(
         0.3,
         "quarantine a learner whose loss rises by more than this share of its usual level while "
         "that of its peers does not; 0 disables",
+        Group.FAULTS,
+        bounds=(0.0, 1000.0),
+        since="0.3.0",
     )
     stall_after_s: float = setting(
         60.0,
         "show a live learner as stalled after this long without a step, or after ten of its steps "
         "if that is longer; 0 disables",
+        Group.FAULTS,
+        bounds=(0.0, inf),
+        since="0.3.0",
     )
     data_mode: str = choice(
         "shards",
         "shards: one fixed data shard per planned learner; leases: learners lease ranges of the "
         "data, any number may join, and a dead learner's unmerged ranges are reassigned",
+        Group.DATA,
+        of=("shards", "leases"),
     )
-    data_length: int = setting(0, "samples per epoch of leased data; 0 for unbounded data")
-    data_lease_length: int = setting(256, "samples per data lease")
+    data_length: int = setting(
+        0, "samples per epoch of leased data; 0 for unbounded data", Group.DATA, bounds=(0, inf)
+    )
+    data_lease_length: int = setting(256, "samples per data lease", Group.DATA, bounds=(1, inf))
     snapshot_every: int = setting(
-        0, "global steps between snapshots of the whole fleet; 0 takes them only on request"
+        0,
+        "global steps between snapshots of the whole fleet; 0 takes them only on request",
+        Group.SAVING,
+        bounds=(0, inf),
     )
-    keep_snapshots: int = setting(2, "number of complete snapshots to keep")
+    keep_snapshots: int = setting(
+        2, "number of complete snapshots to keep", Group.SAVING, bounds=(1, inf)
+    )
     snapshot_timeout_s: float = setting(
-        300.0, "maximum wait for progress of a learner's checkpoint during a snapshot"
+        300.0,
+        "maximum wait for progress of a learner's checkpoint during a snapshot",
+        Group.SAVING,
+        bounds=(0.1, 36000.0),
     )
-    push_floor_s: float = setting(1.0, "lower bound of a push's adaptive time limit")
+    push_floor_s: float = setting(
+        1.0, "lower bound of a push's adaptive time limit", Group.LIMITS, bounds=(0.01, 3600.0)
+    )
     push_timeout_s: float = setting(
-        60.0, "upper bound of a push's adaptive time limit, and the longest time without progress"
+        60.0,
+        "upper bound of a push's adaptive time limit, and the longest time without progress",
+        Group.LIMITS,
+        bounds=(0.01, 36000.0),
     )
     trainer_json: str = setting(
         "", "settings of the shipped trainer (a JSON object), served to all learners"
     )
 
     def __post_init__(self) -> None:
-        self._check_numbers()
-        _one_of("strategy", self.strategy, (AUTO, *Strategy))
-        _one_of("merge", self.merge, MERGE_METHODS)
+        check_limits(self)
         _one_of("outer_optimizer", self.outer_optimizer, OUTER_OPTIMIZERS)
-        _one_of("granularity", self.granularity, GRANULARITIES)
-        _one_of("replication", self.replication, REPLICATIONS)
-        _one_of("data_mode", self.data_mode, DATA_MODES)
         if not self.run_id or any(c in self.run_id for c in "/\\{}: \t\n"):
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -230,42 +327,6 @@ class RunSettings:
 
     def check_owners(self) -> None:
         """Deprecated, and never raises: shards replace owners and run every outer optimizer."""
-
-    def _check_numbers(self) -> None:
-        at_least = {
-            "num_learners": 1, "quorum": 1, "num_fragments": 1, "sync_interval": 1, "overlap": 1,
-            "retained_updates": 1, "total_global_steps": 0, "quarantine_after": 0,
-            "data_length": 0, "data_lease_length": 1, "snapshot_every": 0, "keep_snapshots": 1,
-            "outer_tile": 2,
-        }  # fmt: skip
-        for name, low in at_least.items():
-            value = getattr(self, name)
-            if value < low:
-                raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; at least {low}")
-        for name, (low_f, high_f) in {
-            "grace_gamma": (0.0, 1.0),
-            "grace_min": (0.0, 1.0),
-            "error_feedback_decay": (0.0, 1.0),
-            "startup_wait_s": (0.0, math.inf),
-            "smoothing": (1e-3, 1.0),
-            "outer_learning_rate": (1e-9, 100.0),
-            "outer_momentum": (0.0, 0.9999),
-            "max_outer_gradient_norm": (1e-9, math.inf),
-            "norm_bound_factor": (1.0, math.inf),
-            "loss_tolerance": (0.0, 1000.0),
-            "stall_after_s": (0.0, math.inf),
-            "lease_timeout_s": (0.1, 3600.0),
-            "heartbeat_interval_s": (0.01, 3600.0),
-            "heartbeat_timeout_s": (0.02, 36000.0),
-            "snapshot_timeout_s": (0.1, 36000.0),
-            "push_floor_s": (0.01, 3600.0),
-            "push_timeout_s": (0.01, 36000.0),
-        }.items():
-            number = getattr(self, name)
-            if not low_f <= number <= high_f:
-                raise UsageError(
-                    Reason.CONFIG_INVALID, f"{name} is {number}; between {low_f} and {high_f}"
-                )
 
 
 def quorum_above_learners(quorum: int, num_learners: int) -> UsageError:

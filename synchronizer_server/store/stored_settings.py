@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from decoupled_diloco.config.fields import newer_defaults
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.records import RoundRecord
@@ -132,8 +133,7 @@ def _trainer(text: str) -> dict[str, Any]:
 
 def _decode(data: bytes, path: Path) -> dict[str, Any]:
     try:
-        kept = dict(json.loads(data))
-        kept.setdefault("outer_tile", RunSettings().outer_tile)
+        kept: dict[str, Any] = newer_defaults(RunSettings) | dict(json.loads(data))
         values = {name: kept[name] for name in STORED}
         RunSettings(**values)
     except (ValueError, KeyError, TypeError, UsageError) as error:

@@ -21,7 +21,13 @@ SURFACE = {
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
         --skip-data --step-timeout-s --stop-timeout-s
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
-        --inner-optimizer --gpus-per-learner --shards --integration --fail-if-ended-early """
+        --inner-optimizer --gpus-per-learner --shards --integration --fail-if-ended-early
+        --overlap --strategy --grace-gamma --grace-min --startup-wait-s --smoothing --granularity
+        --outer-learning-rate --outer-momentum --outer-tile --retained-updates --data-length
+        --data-lease-length --max-outer-gradient-norm --quarantine-after --norm-bound-factor
+        --loss-tolerance --stall-after-s --keep-snapshots --snapshot-timeout-s --lease-timeout-s
+        --heartbeat-interval-s --heartbeat-timeout-s --push-floor-s --push-timeout-s
+        --data-cache-mb --help-all """
     + CORPUS,
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,

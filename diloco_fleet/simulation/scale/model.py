@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
-from decoupled_diloco.config.fields import quantity, setting
+from decoupled_diloco.config.fields import check_limits, quantity, setting
 from decoupled_diloco.config.spellings import DAY_S, TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -34,6 +34,7 @@ The size of int2 depends on the data; this is a typical one.
 PARAMETER_BITS: Final = 32.0
 INNER_STATE_BITS: Final = 64.0
 """Per parameter: the two moments of AdamW, in fp32."""
+_YEAR_S: Final = TIME["y"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,60 +48,91 @@ class FleetModel:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
-    chips: float = quantity(600e3, COUNT, "chips, shared equally by the planned learners")
-    params: float = quantity(5e9, COUNT, "parameters of the model")
-    duration: float = quantity(DAY_S, TIME, "simulated time")
+    chips: float = quantity(
+        600e3, COUNT, "chips, shared equally by the planned learners", bounds=(1, 1e15)
+    )
+    params: float = quantity(5e9, COUNT, "parameters of the model", bounds=(1, 1e15))
+    duration: float = quantity(DAY_S, TIME, "simulated time", bounds=(1e-3, _YEAR_S))
     seed: int = setting(0, "seed of all random draws")
 
-    mtbi: float = quantity(TIME["y"], TIME, "mean time between interruptions of one chip")
-    slice_chips: int = setting(4096, "chips that fail and return together")
+    mtbi: float = quantity(
+        _YEAR_S, TIME, "mean time between interruptions of one chip", bounds=(1, inf)
+    )
+    slice_chips: int = setting(4096, "chips that fail and return together", bounds=(1, 1e15))
     elastic: bool = setting(True, "a learner keeps training without its failed slices")
-    downscale: float = quantity(12.0, TIME, "pause when a learner loses a slice")
-    upscale: float = quantity(9.0, TIME, "pause when a learner adds a repaired slice")
-    restart: float = quantity(78.0, TIME, "pause after a crash or a non-elastic failure")
+    downscale: float = quantity(
+        12.0, TIME, "pause when a learner loses a slice", bounds=(0, _YEAR_S)
+    )
+    upscale: float = quantity(
+        9.0, TIME, "pause when a learner adds a repaired slice", bounds=(0, _YEAR_S)
+    )
+    restart: float = quantity(
+        78.0, TIME, "pause after a crash or a non-elastic failure", bounds=(0, _YEAR_S)
+    )
     return_scale: float = quantity(
-        133.0, TIME, "a slice is back within x with chance (1 - exp(-(x / scale)^shape))^power"
+        133.0,
+        TIME,
+        "a slice is back within x with chance (1 - exp(-(x / scale)^shape))^power",
+        bounds=(1e-3, _YEAR_S),
     )
-    return_shape: float = setting(1.5, "see --return-scale")
-    return_power: float = setting(1.0, "see --return-scale; 1 is the Weibull distribution")
-    crash_every: float = quantity(math.inf, TIME, "mean time until a whole learner dies")
+    return_shape: float = setting(1.5, "see --return-scale", bounds=(0.1, 100))
+    return_power: float = setting(
+        1.0, "see --return-scale; 1 is the Weibull distribution", bounds=(0.1, 100)
+    )
+    crash_every: float = quantity(
+        inf, TIME, "mean time until a whole learner dies", bounds=(1, inf)
+    )
 
-    step: float = quantity(2.0, TIME, "duration of an inner step")
-    batch_size: int = setting(1024, "samples of an inner step with all slices")
-    sequence_length: int = setting(2048, "tokens of a sample")
+    step: float = quantity(2.0, TIME, "duration of an inner step", bounds=(1e-3, _YEAR_S))
+    batch_size: int = setting(1024, "samples of an inner step with all slices", bounds=(1, 2**18))
+    sequence_length: int = setting(2048, "tokens of a sample", bounds=(1, 2**18))
     chip_jitter: float = setting(
-        0.0, "relative deviation of one chip's step time; a learner waits for its slowest chip"
+        0.0,
+        "relative deviation of one chip's step time; a learner waits for its slowest chip",
+        bounds=(0, 0.5),
     )
-    step_jitter: float = setting(0.0, "relative deviation of a whole learner's step time")
+    step_jitter: float = setting(
+        0.0, "relative deviation of a whole learner's step time", bounds=(0, 0.5)
+    )
     speed_spread: float = setting(
-        0.0, "share by which steps of the slowest learner take longer than those of the fastest"
+        0.0,
+        "share by which steps of the slowest learner take longer than those of the fastest",
+        bounds=(0, 100_000),
     )
-    stragglers: int = setting(0, "learners that are slowed down all the time")
-    slowdown: float = setting(3.0, "factor by which a step takes longer when slowed down")
-    slowdown_every: float = quantity(math.inf, TIME, "mean time until a learner is slowed down")
-    slowdown_for: float = quantity(60.0, TIME, "duration of a slowdown")
+    stragglers: int = setting(0, "learners that are slowed down all the time", bounds=(0, 100_000))
+    slowdown: float = setting(
+        3.0, "factor by which a step takes longer when slowed down", bounds=(1, 2**18)
+    )
+    slowdown_every: float = quantity(
+        inf, TIME, "mean time until a learner is slowed down", bounds=(1, inf)
+    )
+    slowdown_for: float = quantity(60.0, TIME, "duration of a slowdown", bounds=(0, _YEAR_S))
 
-    link: float = quantity(10e9, RATE, "a learner's bandwidth per second and direction")
-    latency: float = quantity(0.02, TIME, "one-way latency of a link")
-    loss: float = setting(0.0, "share of the packets that are lost and sent again")
-    commit: float = quantity(0.1, TIME, "time for a round's outer step and persistence")
+    link: float = quantity(
+        10e9, RATE, "a learner's bandwidth per second and direction", bounds=(1, 1e15)
+    )
+    latency: float = quantity(0.02, TIME, "one-way latency of a link", bounds=(1e-6, 1))
+    loss: float = setting(0.0, "share of the packets that are lost and sent again", bounds=(0, 0.5))
+    commit: float = quantity(
+        0.1, TIME, "time for a round's outer step and persistence", bounds=(0, _YEAR_S)
+    )
 
-    scavenged: int = setting(0, "extra learners that are available only at night")
-    day: float = quantity(DAY_S / 2, TIME, "length of a day; the run starts with one")
-    night: float = quantity(DAY_S / 2, TIME, "length of a night")
+    scavenged: int = setting(
+        0, "extra learners that are available only at night", bounds=(0, 100_000)
+    )
+    day: float = quantity(
+        DAY_S / 2, TIME, "length of a day; the run starts with one", bounds=(1, _YEAR_S)
+    )
+    night: float = quantity(DAY_S / 2, TIME, "length of a night", bounds=(1, _YEAR_S))
 
-    failover_every: float = quantity(math.inf, TIME, "mean time until the leader dies")
-    redis_loss_every: float = quantity(math.inf, TIME, "mean time until Redis is lost")
-    redis_loss_for: float = quantity(60.0, TIME, "duration of a Redis outage; it delays failover")
+    failover_every: float = quantity(inf, TIME, "mean time until the leader dies", bounds=(1, inf))
+    redis_loss_every: float = quantity(inf, TIME, "mean time until Redis is lost", bounds=(1, inf))
+    redis_loss_for: float = quantity(
+        60.0, TIME, "duration of a Redis outage; it delays failover", bounds=(0, _YEAR_S)
+    )
 
     def __post_init__(self) -> None:
-        for (low, high), names in _BOUNDS.items():
-            for name in names.split():
-                if not low <= (value := getattr(self, name)) <= high:
-                    shown = value if isinstance(value, int) else f"{value:g}"  # may exceed a float
-                    raise UsageError(
-                        Reason.CONFIG_INVALID, f"{name} is {shown}; between {low:g} and {high:g}"
-                    )
+        check_limits(self)
 
     def fragment_bits(self, codec: str, num_fragments: int) -> float:
         """Size on the wire of one of ``num_fragments`` equal fragments.
@@ -129,17 +161,3 @@ class FleetModel:
     def transfer_s(self, bits: float) -> float:
         """Returns the seconds for which ``bits`` occupy a link, including retransmissions."""
         return bits / (self.link * (1.0 - self.loss))
-
-
-_BOUNDS: Final = {
-    (1.0, 1e15): "chips params slice_chips link",
-    (1.0, 2.0**18): "batch_size sequence_length slowdown",
-    (1e-3, TIME["y"]): "duration step return_scale",
-    (1.0, TIME["y"]): "day night",
-    (0.0, TIME["y"]): "downscale upscale restart slowdown_for commit redis_loss_for",
-    (1.0, math.inf): "mtbi crash_every slowdown_every failover_every redis_loss_every",
-    (0.1, 100.0): "return_shape return_power",
-    (0.0, 0.5): "chip_jitter step_jitter loss",
-    (1e-6, 1.0): "latency",
-    (0.0, 1e5): "speed_spread stragglers scavenged",
-}

@@ -74,8 +74,9 @@
 {{- end }}
 {{- /* The synchronizers would refuse these settings only after the install. `atoi` gives 0 for 1e3. */}}
 {{- $run := include "diloco.settings" . | fromJson }}
+{{- $declared := .Files.Get "files/settings.yaml" | fromYaml }}
 {{- $planned := atoi $run.DILOCO_NUM_LEARNERS }}
-{{- if and $planned (gt (atoi ($run.DILOCO_QUORUM | default "1")) $planned) }}
+{{- if and $planned (gt (atoi ($run.DILOCO_QUORUM | default (toString $declared.run.quorum.default))) $planned) }}
 {{- fail (printf "run.quorum is %s, but only %d learners are planned; lower it, or add learners" $run.DILOCO_QUORUM $planned) }}
 {{- end }}
 {{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
@@ -84,20 +85,17 @@
 {{- if and ($v.snapshots).skipData (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
 {{- fail "snapshots.skipData needs a run with run.data_mode leases; remove it" }}
 {{- end }}
-{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default "24") }}
-{{- $overlap := atoi ($run.DILOCO_OVERLAP | default "2") }}
+{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $declared.run.num_fragments.default)) }}
+{{- $overlap := atoi ($run.DILOCO_OVERLAP | default (toString $declared.run.overlap.default)) }}
 {{- if and $fragments (ge $overlap $fragments) }}
 {{- fail (printf "run.overlap is %d, but each round in flight needs one of the %d fragments; lower it, or raise run.num_fragments" $overlap $fragments) }}
 {{- end }}
-{{- range $name, $choices := dict
-  "data_mode" (list "shards" "leases")
-  "granularity" (list "tensor" "fragment" "row")
-  "merge" (list "rda" "average")
-  "outer_optimizer" (list "nesterov" "sgd" "heloco" "isoloco" "cgad")
-  "strategy" (list "auto" "layer" "tensor" "balanced" "sub-tensor") }}
-{{- with get $v.run $name | trim }}
-{{- if not (has (. | lower | replace "_" "-") $choices) }}
-{{- fail (printf "run.%s is %q; give one of %s" $name . (join ", " $choices)) }}
+{{- range $section, $settings := $declared }}
+{{- range $name, $setting := $settings }}
+{{- with get $run (print "DILOCO_" (upper $name)) | trim }}
+{{- if and $setting.choices (not (has (. | lower | replace "_" "-") $setting.choices)) }}
+{{- fail (printf "%s.%s is %q; give one of %s" $section $name . (join ", " $setting.choices)) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

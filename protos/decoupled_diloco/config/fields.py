@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import math
 import re
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypedDict, Unpack
 
 from decoupled_diloco.config import spellings
 from decoupled_diloco.errors import Reason, UsageError
@@ -20,6 +22,37 @@ from decoupled_diloco.values.urls import Url, is_url
 _DURATIONS: Final = re.compile(r"\w+_s|pace")
 _ADDRESSES: Final = re.compile(r"(\w+_)?address|advertise|peers")
 """Settings are named by these conventions, which decide the spellings that they accept."""
+
+FIRST_RELEASE: Final = "0.1.0"
+
+
+class Group(StrEnum):
+    """The sections of ``--help``, in their order."""
+
+    COMMAND = "Your own command"
+    TRAINER = "Shipped trainer"
+    ROUNDS = "Rounds"
+    MERGING = "Merging and outer optimizer"
+    BANDWIDTH = "Bandwidth"
+    DATA = "Data"
+    FAULTS = "Fault tolerance"
+    SAVING = "Checkpoints and snapshots"
+    STANDBYS = "Standbys and Redis"
+    SHARDS = "Large models"
+    SECURITY = "Security"
+    LIMITS = "Timeouts and limits"
+    MONITORING = "Logs and monitoring"
+    EXPERIMENTS = "Experiments"
+    OTHER = "Other options"
+
+
+class _Traits(TypedDict, total=False):
+    """The optional parts of a declaration. See `Setting`."""
+
+    bounds: tuple[float, float]
+    since: str
+    alias: str
+    secret: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +65,11 @@ class Setting:
         optional: True where None is allowed.
         default: the default value, ``dataclasses.MISSING`` where the setting is required.
         help: the text for ``--help``.
+        group: its section in ``--help``. ``diloco run`` has flags only for settings with one.
+        bounds: the lowest and the highest value of a number.
+        choices: the values of a keyword besides its default; empty if other code checks them.
+        since: the first release that knows a setting of ``[run]`` or ``[trainer]``. Processes
+            exchange those, and refuse names that they do not know; see `newer_defaults`.
         secret: True where the value must not be shown or written.
         units: factor of each unit suffix, for a number that accepts units.
         is_choice: True where the value is a keyword, whose letter case does not matter.
@@ -43,8 +81,12 @@ class Setting:
     kind: type
     optional: bool
     default: object
-    help: str
-    secret: bool
+    help: str = ""
+    group: Group | None = None
+    bounds: tuple[float, float] = (-math.inf, math.inf)
+    choices: tuple[str, ...] = ()
+    since: str = FIRST_RELEASE
+    secret: bool = False
     units: Mapping[str, float] | None = None
     is_choice: bool = False
     alias: str = ""
@@ -77,23 +119,65 @@ class Setting:
         }
         return words[self.kind]
 
+    @property
+    def limits(self) -> str:
+        """Describes the choices or bounds, as in ``at least 1``; empty if there are none."""
+        if self.choices:
+            return f"one of {', '.join(self.choices)}"
+        least, most = self.bounds
+        if most < math.inf:
+            return f"between {least} and {most}"
+        return f"at least {least}" if least > -math.inf else ""
 
-def setting(default: Any, help_text: str, *, secret: bool = False, alias: str = "") -> Any:  # noqa: ANN401 - as field
-    """Declares a field of a settings dataclass with its default and its ``--help`` text."""
-    metadata = {"help": help_text, "secret": secret, "alias": alias}
+    def allows(self, value: Any) -> bool:  # noqa: ANN401 - of the field's type
+        """Whether a value is within the `limits`. NaN is outside of all bounds."""
+        if value == self.default or not self.limits:
+            return True
+        return value in self.choices if self.choices else self.bounds[0] <= value <= self.bounds[1]
+
+
+def setting(
+    default: object, help_text: str, group: Group | None = None, **traits: Unpack[_Traits]
+) -> Any:  # noqa: ANN401 - as dataclasses.field
+    """Declares a field of a settings dataclass, whose ``__post_init__`` calls `check_limits`.
+
+    Its flag, variable, key, checks, help, documentation and chart value follow from this.
+    """
+    return _field(default, help=help_text, group=group, **traits)
+
+
+def choice(
+    default: object,
+    help_text: str,
+    group: Group | None = None,
+    *,
+    of: Iterable[str] = (),
+    **traits: Unpack[_Traits],
+) -> Any:  # noqa: ANN401
+    """A `setting` whose values are keywords in lower case, such as ``int8`` or ``on-failure``."""
+    choices = tuple(map(str, of))
+    return _field(default, help=help_text, group=group, is_choice=True, choices=choices, **traits)
+
+
+def quantity(
+    default: float, units: Mapping[str, float], help_text: str, **traits: Unpack[_Traits]
+) -> Any:  # noqa: ANN401
+    """A `setting` of type float that may be written with a unit, such as ``1y`` or ``2.4m``."""
+    return _field(default, help=help_text, units=units, **traits)
+
+
+def same_as(cls: type, name: str, *, default: object = dataclasses.MISSING, note: str = "") -> Any:  # noqa: ANN401
+    """Repeats a setting of another dataclass, with its own default or a note in its help."""
+    [field] = [x for x in dataclasses.fields(cls) if x.name == name]
+    metadata = {**field.metadata, "help": "; ".join(filter(None, (field.metadata["help"], note)))}
+    return _field(field.default if default is dataclasses.MISSING else default, **metadata)
+
+
+def _field(default: object, **metadata: object) -> object:
     return dataclasses.field(default=default, metadata=metadata)
 
 
-def choice(default: Any, help_text: str = "") -> Any:  # noqa: ANN401
-    """A `setting` whose values are keywords in lower case, such as ``int8`` or ``on-failure``."""
-    return dataclasses.field(default=default, metadata={"help": help_text, "is_choice": True})
-
-
-def quantity(default: float, units: Mapping[str, float], help_text: str) -> Any:  # noqa: ANN401
-    """A `setting` of type float that may be written with a unit, such as ``1y`` or ``2.4m``."""
-    return dataclasses.field(default=default, metadata={"help": help_text, "units": units})
-
-
+@functools.cache
 def settings_of(cls: type) -> tuple[Setting, ...]:
     """Returns the settings of a dataclass in field order, inherited fields last.
 
@@ -114,15 +198,29 @@ def settings_of(cls: type) -> tuple[Setting, ...]:
                 kind=kind,
                 optional=optional,
                 default=default,
-                help=str(field.metadata.get("help", "")),
-                secret=bool(field.metadata.get("secret", False)),
-                units=field.metadata.get("units"),
-                is_choice=field.metadata.get("is_choice", False),
-                alias=field.metadata.get("alias", ""),
                 allows_url=Url in typing.get_args(hints[field.name]),
+                **field.metadata,
             )
         )
     return tuple(found)
+
+
+def check_limits(settings: object) -> None:
+    """Raises UsageError (CONFIG_INVALID) for a value outside of its declared choices or bounds."""
+    for declared in settings_of(type(settings)):
+        if not declared.allows(value := getattr(settings, name := declared.name)):
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"{name} is {value!r}; {declared.limits}", setting=name
+            )
+
+
+def newer_defaults(cls: type) -> dict[str, object]:
+    """Returns the defaults of the settings that an earlier release lacks, by name.
+
+    A process leaves these out of what it sends, and assumes them in what it receives. An older
+    process then refuses only a run that uses a newer setting.
+    """
+    return {x.name: x.default for x in settings_of(cls) if x.since != FIRST_RELEASE}
 
 
 def _kind_of(hint: object) -> tuple[type, bool]:

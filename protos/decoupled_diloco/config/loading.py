@@ -1,8 +1,7 @@
 """Settings from four sources with one precedence: flag > environment > TOML file > default.
 
 Settings are frozen dataclasses. A field's type is one of str, int, float, bool, Path,
-``tuple[str, ...]`` or one of these ``| None``. Its metadata holds ``help`` and, if the value must
-not be shown or written, ``secret=True``.
+``tuple[str, ...]`` or one of these ``| None``, and `fields.setting` declares the rest.
 
 One file serves several dataclasses, with one section (table) each. An unknown name is refused with
 the closest known name, so a typo is never silently ignored. The sections and variables of our other
@@ -36,6 +35,7 @@ from decoupled_diloco.config.fields import (
     with_unit,
 )
 from decoupled_diloco.config.flags import INTEGER, SECONDS
+from decoupled_diloco.config.help import GroupedOption
 from decoupled_diloco.config.names import NAMES
 from decoupled_diloco.config.text_files import parse_toml, read_text
 from decoupled_diloco.errors import CATALOGUE, EXIT_USAGE, DilocoError, Reason, UsageError
@@ -306,7 +306,6 @@ def click_options(
     *,
     include: Collection[str] | None = None,
     exclude: Collection[str] = (),
-    hidden: bool = False,
 ) -> Callable[[CommandT], CommandT]:
     """Decorates a click command with one option per setting.
 
@@ -317,7 +316,6 @@ def click_options(
         cls: the settings dataclass.
         include: names of the settings to offer; all where None.
         exclude: names of the settings to leave out.
-        hidden: leave the options out of ``--help``.
     """
     chosen = [
         setting
@@ -327,16 +325,16 @@ def click_options(
 
     def decorate(command: CommandT) -> CommandT:
         for setting in reversed(chosen):
-            command = _option(setting, hidden)(command)
+            command = _option(setting)(command)
         return command
 
     return decorate
 
 
-def _option(setting: Setting, hidden: bool) -> Callable[[CommandT], CommandT]:
+def _option(setting: Setting) -> Callable[[CommandT], CommandT]:
     click_types = {int: INTEGER, float: click.FLOAT, Path: click.Path(path_type=Path)}
-    option = functools.partial(click.option, default=None, hidden=hidden)
-    help_text = setting.help
+    option = functools.partial(click.option, cls=GroupedOption, group=setting.group, default=None)
+    help_text = f"{setting.help} [{setting.limits}]" if setting.choices else setting.help
     if setting.units and isinstance(setting.default, float):
         help_text += f" [default: {with_unit(setting.default, setting.units)}]"
         return option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)

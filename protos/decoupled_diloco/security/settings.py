@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.fields import Group, setting
 from decoupled_diloco.security.credentials import Security
 
 
@@ -14,15 +14,20 @@ class SecuritySettings:
     """Paths of the certificates, key and token. Without them, connections are plaintext."""
 
     tls_cert: Path | None = setting(
-        None, "certificate of this process (PEM); all TLS and token files are reloaded on change"
+        None,
+        "certificate of this process (PEM); all TLS and token files are reloaded on change",
+        Group.SECURITY,
     )
-    tls_key: Path | None = setting(None, "private key of tls_cert")
-    tls_ca: Path | None = setting(None, "certificates of the trusted certificate authorities (PEM)")
+    tls_key: Path | None = setting(None, "private key of tls_cert", Group.SECURITY)
+    tls_ca: Path | None = setting(
+        None, "certificates of the trusted certificate authorities (PEM)", Group.SECURITY
+    )
     token_file: Path | None = setting(
         None,
         "file with this process's bearer token, used instead of a certificate; requires tls_ca",
+        Group.SECURITY,
     )
-    insecure: bool = setting(False, "allow plaintext beyond loopback")
+    insecure: bool = setting(False, "allow plaintext beyond loopback", Group.SECURITY)
 
     def security(self) -> Security:
         """Reads the files.

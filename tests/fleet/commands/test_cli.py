@@ -263,11 +263,21 @@ def test_help_of_every_command_works_without_torch() -> None:
     assert re.findall(r"^Usage: diloco ?(.*?) \[OPTIONS\]", done.stdout, re.MULTILINE) == names
 
 
-def test_run_help_shows_the_main_options_first() -> None:
-    sections = diloco("run", "--help").output.partition("\nMain options:\n")[2].split("\n\n")
-    flags = [re.findall(r"^  (--[\w-]+)", section, re.MULTILINE) for section in sections]
-    assert flags[0][:2] == ["--learners", "--global-steps"]
-    assert flags[-1] == ["--port", "--log-format"], "every other option belongs to a named group"
+def flags_by_section(text: str) -> list[list[str]]:
+    sections = text.partition("\nMain options:\n")[2].split("\n\n")
+    return [re.findall(r"^  (--[\w-]+)", section, re.MULTILINE) for section in sections]
+
+
+def test_run_help_shows_a_dozen_flags_and_how_to_list_the_rest() -> None:
+    text = diloco("run", "--help").output
+    main, rest = flags_by_section(text)
+    assert (main[:2], len(main), rest) == (["--learners", "--global-steps"], 12, [])
+    assert text.endswith("run --help-all\n")
+
+
+def test_run_help_all_shows_every_flag_once() -> None:
+    flags = flags_by_section(diloco("run", "--help-all").output)
+    assert flags[-1] == ["--port", "--run-dir", "--help-all"], "the others belong to a named group"
     assert sorted(x for group in flags for x in group) == sorted(SURFACE["run"].split())
 
 

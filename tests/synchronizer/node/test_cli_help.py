@@ -36,4 +36,4 @@ def test_serve_shows_a_few_main_flags_first_and_groups_all_others() -> None:
     assert {"--address", "--store", "--num-learners", "--quorum"} <= set(flags)
     assert len(flags) <= 10
     assert others[-2] == "Other options"
-    assert re.findall(r"--[\w-]+", others[-1]) == ["--help"], "add the flag to _SERVE_GROUPS"
+    assert re.findall(r"--[\w-]+", others[-1]) == ["--help"], "declare the setting with a group"
