@@ -177,13 +177,17 @@ def _field(default: object, **metadata: object) -> object:
     return dataclasses.field(default=default, metadata=metadata)
 
 
-@functools.cache
 def settings_of(cls: type) -> tuple[Setting, ...]:
     """Returns the settings of a dataclass in field order, inherited fields last.
 
     Args:
         cls: a dataclass whose fields have the types listed under `Setting`.
     """
+    return _settings_of(cls)
+
+
+@functools.cache  # Every instance of a class is checked against them.
+def _settings_of(cls: type) -> tuple[Setting, ...]:
     hints = typing.get_type_hints(cls)
     found = []
     own = vars(cls).get("__annotations__", {})
