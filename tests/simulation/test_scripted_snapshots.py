@@ -11,7 +11,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.snapshots import SnapshotName, part_name
-from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import load_training_state
 from synchronizer_server.core.records import RoundRecord
 from tests.support.scripted.environment import KeepingStore, run_in_virtual_time
@@ -82,7 +82,7 @@ def rounds_after(result: FleetResult, cut: int) -> list[tuple[object, ...]]:
     ]
 
 
-def part_of(fleet: FleetSpec, name: SnapshotName, index: int) -> SavedState:
+def part_of(fleet: FleetSpec, name: SnapshotName, index: int):
     assert fleet.snapshots is not None
     path = fleet.snapshots / str(name) / part_name(f"learner-{index}")
     return saved_state_from(load_training_state(path).learner)
