@@ -284,7 +284,7 @@ def test_buffers_that_only_other_ranks_hold_are_merged_and_exported(job, tmp_pat
     assert results[2][1]["of_ranks_1_and_2"] == [2 * num_steps] * 2
 
 
-@pytest.mark.parametrize("kind", ["stale", "strict"])
+@pytest.mark.parametrize("kind", ["stale", "unknown", "strict"])
 def test_weights_loaded_after_joining_are_reported_and_undone_if_stale(job, kind):
     with synchronizer(quorum=2) as fleet:  # Nothing is merged, so the seed stays published.
         options = {"address": fleet.address, "check_updates": kind if kind == "strict" else True}

@@ -61,8 +61,8 @@ def test_the_strict_check_undoes_every_replacement(change, at, is_hooked):
 
 
 @pytest.mark.parametrize("change", [load, copy_data, assign_data])
-def test_unknown_weights_are_kept(change):
-    assert not train(change, [0, 40])[1]
+def test_unknown_weights_are_kept_with_one_warning(change):
+    assert train(change, [0, 40]) == (["WEIGHTS_REPLACED"], False)
 
 
 @pytest.mark.parametrize("change", [swap_and_back, clip, lambda x: x.bfloat16().float()])
@@ -210,7 +210,7 @@ async def test_an_intended_change_is_kept_at_any_spacing(change, spacing, caplog
             await script.sync(spacing)
             change(script.model, first)
             assert script.keeps_weights()
-    assert "was restored" not in caplog.text
+    assert caplog.text.count("WEIGHTS_REPLACED") == caplog.text.count("are kept") == 1
 
 
 @pytest.mark.asyncio
