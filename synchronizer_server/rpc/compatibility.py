@@ -7,9 +7,10 @@ resulting value, and need not know which wire field or release implies an abilit
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from typing import Final, Self
+from typing import Self
 
 from decoupled_diloco.codecs import agreed_chunk_bytes, released_name
+from decoupled_diloco.config.fields import newer_defaults
 from decoupled_diloco.protocol import (
     PROTOCOL_VERSION,
     UNNEGOTIATED,
@@ -156,21 +157,12 @@ class WatcherSupport:
         return codec if self.is_current else released_name(codec)
 
 
-_NEWER_SETTINGS: Final = (
-    "error_feedback_decay",
-    "outer_tile",
-    "loss_tolerance",
-    "stall_after_s",
-)
-"""Settings that release 0.1.0 does not know. They are sent only if they differ from the default."""
-
-
 def settings_as_text(settings: RunSettings, protocol: int) -> dict[str, object]:
     """Returns the settings to send to a standby. They are text, because JSON has no infinity."""
     values = asdict(settings)
     # An older standby refuses unknown settings, which is right only if the run uses them.
     unknown = ("error_feedback", "outer_optimizer") if protocol == UNNEGOTIATED else ()
-    for name in (*unknown, *_NEWER_SETTINGS):
+    for name in (*unknown, *newer_defaults(RunSettings)):
         if values[name] == getattr(RunSettings(), name):
             del values[name]
     return {name: str(value) for name, value in values.items()}
@@ -185,7 +177,7 @@ def comparable_settings(
     their defaults, because any other value would change the run at a failover.
     """
     newest = ours().newest
-    omitted = {name: str(getattr(RunSettings(), name)) for name in _NEWER_SETTINGS}
+    omitted = {name: str(value) for name, value in newer_defaults(RunSettings).items()}
     mine, theirs = omitted | settings_as_text(settings, newest), omitted | received
     if leader.newest > newest:
         theirs = {name: value for name, value in theirs.items() if name in mine}
