@@ -277,7 +277,9 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         (COMMAND | {"snapshots": {"skipData": 5}}, "needs a run with run.data_mode leases"),
         ({"run": {"quorum": 3}}, "only 2 learners are planned"),
         (COMMAND | {"run": {"num_learners": 1}}, "some would get no data"),
-        ({"run": {"outer_optimizer": "isoloko"}}, 'run.outer_optimizer is "isoloko"'),
+        ({"run": {"merge": "mean"}}, 'run.merge is "mean"'),
+        ({"trainer": {"precision": "fp16"}}, 'trainer.precision is "fp16"'),
+        ({"run": {"outer_momentum": 1}}, "outer_momentum"),
         ({"run": {"overlap": RunSettings().num_fragments}}, "raise run.num_fragments"),
         ({"run": {"num_fragments": RunSettings().overlap}}, "raise run.num_fragments"),
         ({"run": {"codec_down": "int3"}}, 'run.codec_down is "int3"'),
@@ -324,15 +326,18 @@ def test_every_codec_is_accepted(codec):
     assert variables["DILOCO_CODEC_UP"] == codec
 
 
-@pytest.mark.parametrize(
-    "name", ["data_mode", "granularity", "merge", "outer_optimizer", "strategy"]
-)
+@pytest.mark.parametrize("name", ["data_mode", "granularity", "merge", "strategy"])
 def test_the_chart_offers_the_same_choices_as_the_program(name):
     with pytest.raises(UsageError) as refusal:
         RunSettings(**{name: "unknown"})
     choices = re.search(r"one of .*", str(refusal.value))[0]
     done = helm_template(json.dumps({"image": "a:1", "run": {name: "unknown"}}))
     assert f"give {choices}\n" in done.stderr
+
+
+def test_an_outer_optimizer_of_another_package_is_accepted():
+    variables = find(render(run={"outer_optimizer": "mine"}), "ConfigMap", "run")["data"]
+    assert variables["DILOCO_OUTER_OPTIMIZER"] == "mine"
 
 
 def test_a_choice_is_accepted_in_any_spelling():
