@@ -42,6 +42,7 @@ plugins:
           options:
             docstring_options: {warn_missing_types: false, warn_unknown_params: false}
             filters: ["!^_"]
+            inherited_members: true
             merge_init_into_class: true
             preload_modules: [decoupled_diloco]
             show_root_heading: true

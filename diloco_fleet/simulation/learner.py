@@ -97,7 +97,7 @@ class SimulatedLearner(Process):
             connect=lambda address: _Transport(self, address),
             runtime=Runtime(rng=rng, has_threads=False),
         )
-        self.exchange = exchange = learner._exchange
+        self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.pull, self._on_pull)
         observe(loop, exchange.settled, self._on_push_answered)

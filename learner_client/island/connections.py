@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
@@ -13,13 +13,13 @@ from google.protobuf.message import Message
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from learner_client.config.environment import ScriptSettings
 from learner_client.island.byte_streams import Windows
 from learner_client.island.calls import Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.lane import Lane
 from learner_client.island.parts import Part
 from learner_client.island.shares import Encodings
+from learner_client.options import LearnerOptions
 from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
@@ -38,21 +38,17 @@ _MAX_STRIPED_SIBLINGS: Final = 2
 _CHECK_AFTER_S: Final = 1.0
 
 
-def search_of(defaults: ScriptSettings, options: Mapping[str, Any]) -> Search | None:
-    """Returns how a rank connects, given the options of the learner; None if only rank 0 can."""
-    if options.get("mode") == "local" or options.get("transport"):
+def search_of(options: LearnerOptions) -> Search | None:
+    """Returns how a rank connects, or None if only rank 0 can."""
+    if options.is_local or options.transport:
         return None
-
-    def search(address: str) -> LeaderSearch:
-        # The files are read only now, because a rank need not have them.
-        security = options.get("security") or defaults.security()
-        count = (
-            defaults.connections if options.get("connections") is None else options["connections"]
-        )
-        connect = options.get("connect")
-        return search_for(address, name="", security=security, connect=connect, connections=count)
-
-    return search
+    return lambda address: search_for(
+        address,
+        name="",
+        security=options.load_security(),
+        connect=options.connect,
+        connections=options.connections or 0,
+    )
 
 
 def to_text(message: Message) -> str:

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.island.boxes import box_of
 from learner_client.island.ranks import Ranks
+from learner_client.participant import Step
 
 _DATA_DIMENSION: Final = re.compile(r"dp|data|batch|replica|^ep$", re.IGNORECASE)
 """Matches the names of the mesh dimensions along which ranks read different batches."""
@@ -23,9 +24,6 @@ _DATA_DIMENSION: Final = re.compile(r"dp|data|batch|replica|^ep$", re.IGNORECASE
 
 Batches = Sequence[Sequence[int]]
 """The ranks that share each batch of a step, by data-parallel rank."""
-
-Step = tuple[int, float | None, int | None]
-"""The tokens, loss and samples of a step."""
 
 
 def find_batches(

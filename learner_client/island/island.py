@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
-import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, fields
-from types import TracebackType
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, TypeVar
 
-import torch
-from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -20,36 +15,32 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.stateful import Stateful
-from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
-from learner_client.core.reports import LoaderNotes
-from learner_client.data.position import Note, notes_of
+from learner_client.data.position import Note
 from learner_client.island.calls import Calls
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
-from learner_client.island.data_parallel import Batches, Step, find_batches, summed
+from learner_client.island.data_parallel import find_batches, summed
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
-from learner_client.learner import Learner
-from learner_client.model.checks import check_not_capturing
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parts import Model, module_of, parts_of
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
-from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
+from learner_client.options import LearnerOptions
+from learner_client.participant import Participant, Step
+from learner_client.session import CLOSE_S, Session, View
 from learner_client.step import termination
-from learner_client.step.batching import Batching
 from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
-from learner_client.step.watchdog import Watchdog
 
 _LOG = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 
-class Island(Batching):
+class Island(Participant):
     """Connects all ranks of a distributed job to a run as one learner. Use it like ``Learner``.
 
     ::
@@ -63,8 +54,10 @@ class Island(Batching):
     same results and errors. If a rank dies, the others raise ``UNAVAILABLE``. ``async with`` is not
     supported.
 
-    Properties are not collectives. They return the state as of the last call, which is the same on
-    all ranks. Otherwise ranks could see the run end at different steps and hang.
+    ``step`` waits for the other ranks, but never for the synchronizer. ``batches``, ``state_dict``,
+    ``record_loss`` and the properties are not collectives. Properties return the state as of the
+    last call, which is the same on all ranks. Otherwise ranks could see the run end at
+    different steps and hang.
 
     Args:
         model: this rank's model under DDP, FSDP2, tensor or expert parallelism, or its pipeline
@@ -99,10 +92,10 @@ class Island(Batching):
         UsageError: the model or the arguments are invalid, or there is no process group.
     """
 
-    _learner: Learner | None = None
     _registry: IslandRegistry | None = None
-    _stepped_at = 0.0
-    _loss: float | torch.Tensor | None = None
+    _known: View | None = None
+    _status: dict[str, Any]
+    _sent_starts = ""
     _saves_at_stop = False
 
     def __init__(
@@ -123,24 +116,29 @@ class Island(Batching):
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
         rank_timeout_s: float = 1800.0,
-        **options: Any,  # noqa: ANN401 - passed to Learner
+        **options: Any,  # noqa: ANN401 - see LearnerOptions
     ) -> None:
-        super().__init__()
-        _check_options(options)
+        if options.pop("training_state", None):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "training_state describes a single process; leave it out, and pass the island its "
+                "optimizer, and further objects as stateful",
+            )
         self._ranks = ranks = Ranks(rank_timeout_s)
         self.rank, self.world_size = ranks.rank, ranks.world_size
-        self._state: dict[str, Any] = {}
-        self._notes, self._sent_starts = [Note()] * ranks.world_size, ""
-        self._versions: dict[int, Version] = {}
-        self._meter, self._schedule = OverheadMeter(), GlobalSchedule(scheduler)
-        self._uses_grpc = options.get("mode") != "local"
+        labels = {"ranks": str(ranks.world_size), **(labels or {})}
+        options |= {"learner_id": learner_id, "frozen_weights": frozen_weights}
+        resolved = ranks.on_each(
+            lambda: LearnerOptions(stateful=stateful, labels=labels, **options)
+        )
         module = ranks.on_each(lambda: module_of(model))
         given = data_parallel and find_batches(ranks, (), data_parallel)
-        self._hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
-        defaults = read_environment(options.get("environ", os.environ))
-        copies = optimizer_options(inner_state, self._hooks, weight_copies)
-        self._set_up_supervision(defaults.stop_timeout_s)
-        self._termination.exits = options.get("exit_on_sigterm", True)
+        hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
+        super().__init__(resolved, hooks, GlobalSchedule(scheduler), ranks.rank)
+        self._versions: dict[int, Version] = {}
+        self._notes = [Note()] * ranks.world_size
+        copies = optimizer_options(inner_state, hooks, weight_copies)
+        self._probe.attach(parts_of(model)[0], copies.get("optimizers", ()))
         with contextlib.ExitStack() as on_failure:
             self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
             self._parameters = IslandParameters(
@@ -150,152 +148,28 @@ class Island(Batching):
                 embedding_names=embedding_names,
                 tied_weights=tied_weights,
                 batches=given,
-                search=search_of(defaults, options),
-                frozen_weights=frozen_weights or defaults.frozen_mode(learner_id),
+                search=search_of(resolved),
+                frozen_weights=resolved.frozen_weights,
                 check_updates=check_updates,
                 **copies,
             )
-            self._place_ranks(given or find_batches(ranks, parts_of(model), None))
-            if (local := inner_state or self._hooks.inner_state) is not None:
-                own = module, local, stateful, self._position, copies["weight_copies"]
-                self._registry = IslandRegistry(ranks, self._calls, self._parameters, *own)
+            self._batches = batches = given or find_batches(ranks, parts_of(model), None)
+            own = next(index for index, each in enumerate(batches) if ranks.rank in each)
+            self.data_parallel = own, len(batches)
+            self.data = IslandData(ranks, batches, lambda: self._root.exchange.data)
+            if (local := inner_state or hooks.inner_state) is not None:
+                states = module, local, stateful, self._position, copies["weight_copies"]
+                self._registry = IslandRegistry(ranks, self._calls, self._parameters, *states)
             self._calls.serve()
-            options["labels"] = {"ranks": str(ranks.world_size), **(labels or {})}
-            options |= {
-                "learner_id": learner_id,
-                "inner_state": self._registry,
-                "stateful": stateful,
-            }
-            self._create_learner(parts_of(model)[0], copies.get("optimizers", ()), options)
+            self._has_checkpoints = ranks.on_root(
+                lambda: self._open_session(self._parameters, self._registry)
+            )
             on_failure.pop_all()
-
-    def _place_ranks(self, batches: Batches) -> None:
-        ranks, self._batches = self._ranks, batches
-        self._rank = next(index for index, each in enumerate(batches) if ranks.rank in each)
-        self.data_parallel = self._rank, len(batches)
-        self.data = IslandData(ranks, batches, lambda: self._root_learner.data)
-
-    def _create_learner(
-        self, first_part: nn.Module, optimizers: Sequence[Optimizer], options: Mapping[str, Any]
-    ) -> None:
-        def create() -> bool:
-            self._learner = Learner(self._parameters, **options)
-            self._probe.attach(first_part, optimizers)
-            self._learner._probe = self._probe
-            return self._learner._has_checkpoints
-
-        self._has_checkpoints = self._ranks.on_root(create)
-
-    def _set_up_supervision(self, stop_timeout_s: float) -> None:
-        self._termination = termination.Termination()
-        self._termination.timeout_s = stop_timeout_s
-        # Any rank that hangs stops rank 0, whose learner has the timeout. Others only log stacks.
-        self._watchdog = Watchdog(f"rank {self.rank}", may_idle=lambda: self.finished)
-        self._supervision = contextlib.ExitStack()
 
     @property
     def metrics(self) -> LearnerCollector | None:
         """The Prometheus collector on rank 0, and None on other ranks."""
-        return None if self._learner is None else self._learner.metrics
-
-    def step(
-        self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
-    ) -> None:
-        """Like ``Learner.step``. It waits for the other ranks, but never for the synchronizer.
-
-        Args:
-            num_tokens: the tokens of this rank's batch. The sum over the batches sets the island's
-                merge weight. Of the ranks that share a batch, the highest number counts.
-            loss: this rank's loss, in nats per token, if it has one. The token-weighted mean over
-                the batches is reported.
-            num_samples: this rank's leased samples. Pass it on all ranks or on none.
-        """
-        self._hooks.check_unhooked()
-        self._step(num_tokens, loss, num_samples)
-
-    def record_loss(self, loss: float | torch.Tensor) -> None:
-        """Like ``Learner.record_loss``, with this rank's loss. It is not a collective."""
-        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
-
-    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
-        check_not_capturing()
-        began = time.perf_counter()
-        recorded, self._loss = self._loss if loss is None else loss, None
-        own = (
-            int(num_tokens),
-            None if recorded is None else float(recorded),
-            None if num_samples is None else int(num_samples),
-        )
-        self._watchdog.on_step()
-        self._parameters.settle()
-        warnings = self._position.on_step(self.local_step + 1)
-        starts, places = self._position.note
-        data = (None if starts == self._sent_starts else starts, places, warnings)
-        self._sent_starts = starts
-        is_terminated, state = self._ranks.reduce(
-            "step", (own, termination.is_requested(), data), self._step_on_root
-        )
-        self._take_state(state)
-        now = time.perf_counter()
-        self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
-        self._stepped_at = now
-        if is_terminated:
-            termination.request()
-            self._termination.end_loop()
-
-    def _step_on_root(self, steps: Sequence[tuple[Step, bool, Any]]) -> tuple[bool, dict[str, Any]]:
-        """Takes each rank's step and whether it got SIGTERM. Returns if any did, and the state."""
-        tokens, loss, samples = summed([step for step, *_ in steps], self._batches)
-        # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
-        if is_terminated := any(is_requested for _, is_requested, _ in steps):
-            termination.request()
-        for rank, (*_, (starts, places, _)) in enumerate(steps):
-            self._notes[rank] = Note(starts or self._notes[rank].starts, places)
-        for message in next(filter(None, (warnings for *_, (*_, warnings) in steps)), ()):
-            self._root_learner._exchange.warn(Reason.DATA_NOT_RESUMED, message)
-        self._probe.loaders = notes_of(self.local_step + 1, self._notes)
-        self._root_learner.step(num_tokens=tokens, loss=loss, num_samples=samples)
-        return is_terminated, _state_of(self._root_learner, self._versions)
-
-    @contextlib.contextmanager
-    def paused(self) -> Iterator[None]:
-        """Like ``Learner.paused``. Use it on all ranks."""
-        with (self._learner or self._watchdog).paused():
-            yield
-
-    def wait_synced(self, timeout_s: float = 10.0, *, global_step: int = 0) -> bool:
-        """Like ``Learner.wait_synced``. All ranks must call it."""
-        self._ranks.meet("wait_synced")
-        return self._together(
-            lambda: self._root_learner.wait_synced(timeout_s, global_step=global_step)
-        )
-
-    def adopt_published(self, timeout_s: float = 10.0) -> int:
-        """Like ``Learner.adopt_published``. All ranks must call it."""
-        self._ranks.meet("adopt_published")
-        global_step = self._together(lambda: self._root_learner.adopt_published(timeout_s))
-        self._has_adopted = True
-        self._parameters.align_copies(is_final=self.finished)
-        return global_step
-
-    def state_dict(self) -> dict[str, torch.Tensor]:
-        """Returns ``Learner.state_dict`` on rank 0 and ``{}`` elsewhere. Not a collective.
-
-        It has the versions of the published copies but not their values, which lie on all ranks.
-        """
-        return {} if self._learner is None else self._learner.state_dict()
-
-    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Like ``Learner.load_state_dict``. All ranks must call it, and rank 0's state is used."""
-        self._ranks.meet("load_state_dict")
-        self._ranks.on_root(lambda: self._root_learner.load_state_dict(state))
-        self._restores_itself = True
-
-    def assume_restored(self) -> None:
-        """Like ``Learner.assume_restored``. All ranks must call it."""
-        self._restores_itself = True
-        if self._learner is not None:
-            self._learner.assume_restored()
+        return None if self._session is None else self._session.metrics
 
     @property
     def rank_shard(self) -> tuple[int, int]:
@@ -308,172 +182,106 @@ class Island(Batching):
         return self.shard + num_learners * index, num_learners * count
 
     @property
-    def finished(self) -> bool:
-        """True once the run is complete."""
-        return bool(self._known["finished"])
-
-    @property
-    def _is_draining(self) -> bool:
-        return bool(self._known["draining"])
-
-    @property
-    def global_step(self) -> int:
-        """Global step of the newest applied update."""
-        return int(self._known["status"]["global_step"])
-
-    @property
-    def global_version(self) -> Version:
-        """Term, global step and digest of the newest applied update."""
-        return _version(*self._known["version"])
-
-    @property
-    def local_step(self) -> int:
-        """Inner steps of this learner id, across restarts."""
-        return int(self._known["status"]["local_step"])
-
-    @property
-    def shard(self) -> int:
-        """The data shard of the whole island. See `rank_shard`."""
-        return int(self._known["shard"])
-
-    @property
-    def settings(self) -> RunSettings:
-        """The run's settings, as received when the island joined."""
-        settings: RunSettings = self._known["settings"]
-        return settings
-
-    @property
-    def incarnation(self) -> Incarnation:
-        """The incarnation that the synchronizer granted to this island when it joined."""
-        return Incarnation(*self._known["incarnation"])
-
-    @property
     def status(self) -> LearnerStatus:
         """The island's state and counters as of the last call."""
-        values, versions = self._known["status"], dict(self._versions)
-        return LearnerStatus(**values | {"state": State(values["state"]), "versions": versions})
+        _, values = self._view, self._status
+        return LearnerStatus(
+            **values | {"state": State(values["state"]), "versions": dict(self._versions)}
+        )
 
-    @property
-    def overhead(self) -> Overhead:
-        """This rank's time inside ``step``, including waits for slower ranks."""
-        return self._meter.read()
-
-    @property
-    def _known(self) -> dict[str, Any]:
-        if not self._state:
-            raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
-        return self._state
-
-    def __enter__(self) -> Self:
-        """Joins, waits for the published parameters and writes them into every rank's model."""
-        entered_at = time.perf_counter()
-        self._ranks.meet("enter")
-        try:
-            settings = self._together(lambda: asdict(self._root_learner.__enter__().settings))
-        except BaseException:
-            self._leave("gave up joining")
-            raise
-        notes = self._ranks.on_root(lambda: self._root_learner._granted().loaders)
-        self._load_notes(notes and LoaderNotes(*notes), self.rank)
-        self._state["settings"] = RunSettings(**settings)
-        self._saves_at_stop = self._has_checkpoints
-        if self._uses_grpc and not self._ranks.is_root:
-            self._supervision.enter_context(self._termination.handling())
-            self._supervision.enter_context(self._watchdog.watching())
-        self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
-        self._stepped_at = self._meter.joined(entered_at=entered_at)
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        """Leaves the run. An exception propagates without waiting for the other ranks."""
-        # After SIGTERM, all ranks raise SystemExit at the same step boundary.
-        if kind is None or (kind in (SystemExit, StopIteration) and termination.is_requested()):
-            self.close()
-            if self._looks_complete(kind):
-                self._termination.exit_unless_noticed()
-        else:
-            self._leave(termination.reason_for_leaving(kind, error))
-
-    def close(self, reason: str = "done", timeout_s: float = 5.0) -> None:
+    def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
         self._parameters.settle()
         if self._saves_at_stop:
             try:
                 self._ranks.meet("close")
-                self._ranks.on_root(
-                    lambda: self._root_learner.close(reason, timeout_s), may_wait=True
-                )
+                with self.paused():
+                    self._ranks.on_root(lambda: self._root.close(reason, timeout_s), may_wait=True)
             except (DilocoError, ValueError) as error:  # ValueError: the groups are destroyed.
                 _LOG.warning("rank %d: no last checkpoint was written: %s", self.rank, error)
         self._calls.wait_for_root()
         self._leave(reason, timeout_s)
 
-    def _leave(self, reason: str, timeout_s: float = 5.0) -> None:
-        self._hooks.remove()
+    def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         self._saves_at_stop = False
         try:
-            if self._learner is not None:
-                self._learner.close(reason, timeout_s)
+            super()._leave(reason, timeout_s)
         finally:
             self._calls.close()
             if self._registry is not None:
                 self._registry.close()
-            self._supervision.close()
 
-    def _together(self, work: Callable[[], T]) -> T:
-        """Runs ``work`` on rank 0, then broadcasts its result and the learner's state."""
+    def _join(self) -> None:
+        try:
+            super()._join()
+        except BaseException:
+            self._leave("gave up joining")
+            raise
+        self._saves_at_stop = self._has_checkpoints
+
+    def _align_copies(self) -> None:
+        self._parameters.align_copies(is_final=self.finished)
+
+    @property
+    def _view(self) -> View:
+        if self._known is None:
+            raise UsageError(Reason.CONFIG_CONFLICT, "the island has not joined; enter it first")
+        return self._known
+
+    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+        self._ranks.meet(name)
         self._parameters.settle()
         result, state = self._ranks.on_root(
-            lambda: (work(), _state_of(self._root_learner, self._versions)), may_wait=True
+            lambda: (work(self._root), self._state()), may_wait=True
         )
         self._take_state(state)
         return result
 
-    def _take_state(self, state: Mapping[str, Any]) -> None:
-        self._state |= state
-        self._versions |= {p: _version(*row) for p, *row in state["status"]["versions"]}
+    def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
+        self._parameters.settle()
+        starts = None if note.starts == self._sent_starts else note.starts
+        self._sent_starts = note.starts
+        row = step, termination.is_requested(), (starts, note.places), warnings
+        return self._take_state(self._ranks.reduce("step", row, self._step_on_root))
+
+    def _step_on_root(self, rows: Sequence[Any]) -> dict[str, Any] | None:
+        steps, requests, notes, warnings = zip(*rows, strict=True)
+        for rank, (starts, places) in enumerate(notes):
+            self._notes[rank] = Note(starts or self._notes[rank].starts, places)
+        # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
+        if any(requests):
+            termination.request()
+        self._step_session(summed(steps, self._batches), self._notes, max(warnings, key=len))
+        if termination.is_requested():
+            self._root.drain()
+        return self._state()
+
+    def _state(self) -> dict[str, Any] | None:
+        """Returns what rank 0 broadcasts after every call, without what the ranks know already."""
+        if self._root.exchange.grant is None:
+            return None
+        view, status = self._root.view, self._root.status
+        values = {field.name: getattr(status, field.name) for field in fields(status)}
+        changed = (x for x in status.versions.items() if x[1] != self._versions.get(x[0]))
+        values["versions"] = [(p, x.term, x.global_step, x.digest.hex()) for p, x in changed]
+        return {
+            "view": view._asdict() | {"settings": None if self._known else asdict(view.settings)},
+            "status": values,
+            "is_terminated": (view.draining or view.finished) and termination.is_requested(),
+        }
+
+    def _take_state(self, state: Mapping[str, Any] | None) -> bool:
+        """Takes the result of `_state`, and returns whether the job got SIGTERM."""
+        if state is None:
+            return False
+        view, self._status = state["view"], state["status"]
+        settings = self._known.settings if self._known else RunSettings(**view["settings"])
+        incarnation = Incarnation(*view["incarnation"])
+        self._known = View(**view | {"settings": settings, "incarnation": incarnation})
+        for fragment, term, global_step, digest in self._status["versions"]:
+            self._versions[fragment] = Version(term, global_step, bytes.fromhex(digest))
         if self._registry is not None:
             self._registry.finish_restore()  # Only after the join, and before the schedule moves.
-        self._schedule.follow(self.global_step)
-
-    @property
-    def _root_learner(self) -> Learner:
-        assert self._learner is not None, "on rank 0"
-        return self._learner
-
-
-def _check_options(options: Mapping[str, Any]) -> None:
-    if options.get("training_state"):
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "training_state describes a single process; leave it out, and pass the island its "
-            "optimizer, and further objects as stateful",
-        )
-
-
-def _state_of(learner: Learner, known: Mapping[int, Version]) -> dict[str, Any]:
-    """Returns the state that rank 0 broadcasts after every call, without the ``known`` versions."""
-    status = learner.status
-    values = {field.name: getattr(status, field.name) for field in fields(status)}
-    values["versions"] = [(p, *_row(x)) for p, x in status.versions.items() if x != known.get(p)]
-    return {
-        "status": values,
-        "finished": learner.finished,
-        "draining": learner.draining,
-        "shard": learner.shard,
-        "incarnation": learner.incarnation,
-        "version": _row(learner.global_version),
-    }
-
-
-def _row(version: Version) -> tuple[int, int, str]:
-    return version.term, version.global_step, version.digest.hex()
-
-
-def _version(term: int, global_step: int, digest: str) -> Version:
-    return Version(term, global_step, bytes.fromhex(digest))
+        if state["is_terminated"]:
+            termination.request()
+        return bool(state["is_terminated"])

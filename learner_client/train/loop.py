@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import torch
 
@@ -16,7 +17,6 @@ from learner_client.integrations.trackers import Trackers, check_trackers
 from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
-from learner_client.monitoring.metrics import serve_metrics
 from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device
 from learner_client.train.model import Model
@@ -103,31 +103,16 @@ class Trainer:
         in_run = settings.run_dir / "checkpoints" if settings.recover == "checkpoint" else None
         learner = Learner(
             self._model,
-            address=settings.address,
             learner_id=settings.learner_id,
             run_id=settings.run_id or self._setup.run.run_id,
-            merged_buffers=settings.merged_buffers,
             inner_state=self._inner_state,
-            recover=settings.recover,
-            checkpoints=settings.checkpoints or in_run,
-            checkpoint_every_s=settings.checkpoint_every_s,
-            snapshots=settings.snapshots,
-            resume_from=settings.resume_from,
             stateful={"data": self._clock},
             join_timeout_s=settings.join_timeout_s,
-            security=settings.security(),
-            connections=settings.connections,
             journal=self._journal,
-            # The settings include the variables already, and this loop does its own pacing.
-            environ={
-                "DILOCO_STEP_TIMEOUT_S": str(settings.step_timeout_s),
-                "DILOCO_CHECK_BATCHES": str(settings.check_batches),
-            },
+            # This loop does its own pacing.
+            environ=replace(settings, checkpoints=settings.checkpoints or in_run, pace=0, slow=1),
         )
-        metrics = serve_metrics(
-            settings.metrics_address, learner.metrics, insecure=settings.is_page_open
-        )
-        with metrics, learner, self._trackers(learner) as trackers:
+        with learner, self._trackers(learner) as trackers:
             self._train(learner, trackers)
             was_drained = learner.draining
         overhead = learner.overhead

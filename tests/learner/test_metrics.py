@@ -82,7 +82,7 @@ def test_values_are_those_that_the_learner_has_while_it_trains():
         ):
             for loss in (3.0, 2.5):
                 learner.step(num_tokens=32, loss=loss)
-            size = learner._exchange.layout.fragments[1].num_elements
+            size = learner._session.exchange.layout.fragments[1].num_elements
             running.do(lambda: service.publish(1, 1, torch.randn(size)))
             running.wait(lambda: learner.status.num_updates == 4)
             learner.step(num_tokens=32)

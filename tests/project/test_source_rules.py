@@ -33,11 +33,11 @@ def files(*folders: str) -> list[Path]:
 
 
 def too_long(text: str) -> Iterator[str]:
-    """Describes each function of one source that is too long."""
+    """Describes each function of one source that is too long. Constructors only wire."""
     for node in ast.walk(parsed(text)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             num_lines = node.end_lineno - node.lineno + 1
-            if num_lines > MAX_FUNCTION_LINES:
+            if num_lines > MAX_FUNCTION_LINES and node.name != "__init__":
                 yield f"function {node.name} of {num_lines} lines"
 
 

@@ -99,12 +99,12 @@ def test_its_first_contributions_have_small_weight_and_its_parameters_are_the_pu
         await fleet.apply(Join(learner=2))
         await fleet.apply(Step(learner=0))
         learner = fleet.learners[2].learner
-        counters = learner._exchange.core.counters
+        counters = learner._session.exchange.core.counters
         assert [counters.of(p).num_steps for p in range(6)] == [0] * 6
-        layout, bases = learner._exchange.layout, learner._exchange.bases
+        layout, bases = learner._session.exchange.layout, learner._session.exchange.bases
         for fragment in layout.fragments:
             out = torch.empty(fragment.num_elements)
-            learner._parameters.read_fragment(fragment, out)
+            learner._session.parameters.read_fragment(fragment, out)
             assert torch.equal(out, bases[fragment.index])
         before = len(fleet.store.records)
         await train(fleet, 4, 0, 1, 2)

@@ -191,7 +191,7 @@ def is_published(scripted: ScriptedLearner) -> bool:
     """Whether the model equals the last published copy that it received."""
     parameters = ModuleParameters(scripted.model)
     published = saved_state_from(scripted.learner.state_dict()).published
-    layout = scripted.learner._exchange.layout
+    layout = scripted.learner._session.exchange.layout
     assert layout is not None
     equal = []
     for fragment in layout.fragments:

@@ -66,7 +66,7 @@ async def notice(service: ScriptedSynchronizer, learner: Learner, cut: int, over
     service.send_to(NAME, snapshot=pb.SnapshotNotice(global_step=cut, over=over))
     # A schedule sent later on the same stream shows that the notice was read.
     service.send_to(NAME, schedule=pb.Schedule(global_step=cut, due_fragments=[3]))
-    await until(lambda: learner._exchange.core.due.now() == (3,))
+    await until(lambda: learner._session.exchange.core.due.now() == (3,))
 
 
 async def test_a_checkpoint_is_captured_between_updates_before_and_after_the_cut(
@@ -110,13 +110,13 @@ async def test_a_notice_starts_a_capture_and_the_marker_returns_after_the_write(
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 4)
-        monkeypatch.setattr(learner._worker, "on_checkpoint_captured", lambda: None)
+        monkeypatch.setattr(learner._session._worker, "on_checkpoint_captured", lambda: None)
         assert await reported_snapshot(service, model, learner) == 0
         assert await reported_snapshot(service, model, learner) == 0, "captured is not written"
         monkeypatch.undo()
-        learner._worker.on_checkpoint_captured()  # type: ignore[union-attr]
+        learner._session._worker.on_checkpoint_captured()  # type: ignore[union-attr]
         await until(lambda: part(tmp_path, 4).exists())
-        await until(lambda: learner._exchange.snapshots.recorded == 4)
+        await until(lambda: learner._session.exchange.snapshots.recorded == 4)
         assert await reported_snapshot(service, model, learner) == 4
         assert saved_at(tmp_path, 4).local_step == 1, "of the boundary after the report"
 
@@ -126,7 +126,7 @@ async def test_a_snapshot_that_ends_before_the_boundary_is_not_captured(tmp_path
     async with with_snapshots(service, model, tmp_path) as learner:
         await notice(service, learner, 4)
         service.send_to(NAME, snapshot=pb.SnapshotNotice(global_step=4, over=True))
-        await until(lambda: learner._exchange.snapshots.due is None)
+        await until(lambda: learner._session.exchange.snapshots.due is None)
         assert await reported_snapshot(service, model, learner) == 0
     assert parts_in(tmp_path) == []
 
@@ -216,7 +216,7 @@ async def test_a_resumed_learner_finishes_the_boundary_in_which_it_was_recorded(
         await until(lambda: again.steps)
         report = again.steps[0]
         assert (report.clock.own_step, report.num_steps, report.num_tokens) == (4, 1, 6)
-        due = learner._exchange.core.due.now()[0]
+        due = learner._session.exchange.core.due.now()[0]
         again.pull(NAME, due, due)
         await until(lambda: again.pushes or again.declined)
         pushed = again.pushes[0]
@@ -251,7 +251,7 @@ async def test_directory_and_state_go_together() -> None:
 async def test_clocks_report_progress_until_the_checkpoint_is_written(tmp_path, monkeypatch):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with with_snapshots(service, model, tmp_path) as learner:
-        exchange, counts = learner._exchange.snapshots, []
+        exchange, counts = learner._session.exchange.snapshots, []
 
         def write_watched(path, slices):
             write_slices(path, (counts.append(exchange.progress) or x for x in slices))

@@ -48,7 +48,7 @@ def train(change, at, *, is_hooked=True, **options):
             descend(model, optimizer)
             if not is_hooked:
                 learner.step(num_tokens=1)
-    warnings = [reason for reason, _ in learner._exchange.warnings.take()]
+    warnings = [reason for reason, _ in learner._session.exchange.warnings.take()]
     return warnings, torch.equal(flat(model), published)
 
 

@@ -29,15 +29,15 @@ def test_a_learner_trains_over_two_connections_of_its_own():
             num_fragments=3, overlap=1, codec_up="fp32", push_floor_s=1.0
         )
         with Learner(model, address=running.address, learner_id=NAME) as learner:
-            layout = learner._exchange.layout
+            layout = learner._session.exchange.layout
             out = torch.empty(layout.fragments[1].num_elements)
-            learner._parameters.read_fragment(layout.fragments[1], out)
+            learner._session.parameters.read_fragment(layout.fragments[1], out)
             base = out.clone()
             with torch.no_grad():
                 for parameter in model.parameters():
                     parameter.add_(0.125)
             learner.step(num_tokens=4, loss=3.0)
-            learner._parameters.read_fragment(layout.fragments[1], out)
+            learner._session.parameters.read_fragment(layout.fragments[1], out)
             running.wait(lambda: service.steps)
             service.push_offsets.clear()
             service.cut_push_at = 1
@@ -48,7 +48,7 @@ def test_a_learner_trains_over_two_connections_of_its_own():
             running.do(lambda: service.publish(1, 1, torch.randn(out.numel())))
             running.wait(lambda: learner.status.num_updates == 4)
             learner.step(num_tokens=4)
-            learner._parameters.read_fragment(layout.fragments[1], out)
+            learner._session.parameters.read_fragment(layout.fragments[1], out)
             assert torch.equal(out, service.published[1][1])
             assert learner.status.bytes_down > 0
         sockets = {wire.split(" ", 1)[0]: wire.split(" ", 1)[1] for wire in service.wires}

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.asyncio
 async def push(service, learner, model, global_step: int) -> None:
     """Trains a step, and has fragment 1 pulled and answered."""
     before = sum(learner.status.pushes.values())
-    learner._exchange.scheduled(global_step - 1, (1,))
+    learner._session.exchange.scheduled(global_step - 1, (1,))
     train(model)
     learner.step(num_tokens=4)
     await until(lambda: service.steps)
@@ -90,7 +90,7 @@ async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
 
     service, model = ScriptedSynchronizer(make_settings(codec_up="fp32")), make_model()
     async with make_learner(service, model) as learner:
-        monkeypatch.setattr(learner._parameters, "side_stream", Late())
+        monkeypatch.setattr(learner._session.parameters, "side_stream", Late())
         base = local_vector(learner, 1)
         await push(service, learner, model, 1)
         assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))
@@ -102,7 +102,7 @@ async def test_a_push_outlasts_the_timeout_until_its_round_is_over(report_after_
     service, model = ScriptedSynchronizer(settings), make_model()
     async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
         service.hold_pushes = True
-        learner._exchange.scheduled(0, (1,))
+        learner._session.exchange.scheduled(0, (1,))
         train(model)
         learner.step(num_tokens=4)
         await until(lambda: service.steps)
@@ -128,4 +128,4 @@ async def test_schedule_inside_a_pull_is_followed():
         schedule = pb.Schedule(global_step=0, due_fragments=[3, 1])
         service.send_to(NAME, pull=pb.Pull(term=1, global_step=1, fragment=1, schedule=schedule))
         await until(lambda: service.pushes)
-        assert learner._exchange.core.due.now() == (3, 1)
+        assert learner._session.exchange.core.due.now() == (3, 1)

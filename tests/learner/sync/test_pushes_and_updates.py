@@ -54,7 +54,7 @@ async def test_an_update_lands_at_the_boundary_bit_for_bit_and_resets_only_its_f
         assert torch.equal(local_vector(learner, 1), published)
         assert torch.equal(local_vector(learner, 2), other)
         assert learner.global_step == 1
-        counters = learner._exchange.core.counters
+        counters = learner._session.exchange.core.counters
         assert [counters.of(p).num_steps for p in range(4)] == [2, 0, 2, 2]
         assert counters.of(2).num_tokens == 20
 
@@ -94,8 +94,10 @@ async def test_a_push_carries_base_minus_local_in_the_codec_with_its_counters(dt
         assert header.base.digest == service.published[1][0].digest
         assert header.encoding.codec == codec
         await until(lambda: learner.status.pushes.get("ACCEPTED") == 1)
-        assert learner._exchange.core.counters.of(1).num_steps == 0, "accepted: counters restart"
-        assert learner._exchange.core.counters.of(2).num_steps == 3
+        assert learner._session.exchange.core.counters.of(1).num_steps == 0, (
+            "accepted: counters restart"
+        )
+        assert learner._session.exchange.core.counters.of(2).num_steps == 3
 
 
 @pytest.mark.asyncio
@@ -214,7 +216,7 @@ async def test_a_refused_push_keeps_the_counters_and_is_counted():
         service.answer_pushes_with = Reason.NORM_BOUND
         service.pull(NAME, 1, 1)
         await until(lambda: learner.status.pushes.get("NORM_BOUND") == 1)
-        assert learner._exchange.core.counters.of(1).num_steps == 1
+        assert learner._session.exchange.core.counters.of(1).num_steps == 1
 
 
 @pytest.mark.asyncio

@@ -90,7 +90,7 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
         for trainee in trainees:
             trainee.step()
         held = [
-            {p: v.digest for p, v in trainee.learner._exchange.core.versions.items()}
+            {p: v.digest for p, v in trainee.learner._session.exchange.core.versions.items()}
             for trainee in trainees
         ]
         published = {p: v.digest for p, v in enumerate(engine.updates.versions())}

@@ -43,7 +43,7 @@ def test_wait_synced_wakes_as_soon_as_an_update_arrives(monkeypatch):
         served() as running,
         Learner(make_model(), address=running.address, learner_id=NAME) as learner,
     ):
-        service, exchange = running.service, learner._exchange
+        service, exchange = running.service, learner._session.exchange
         running.wait(lambda: exchange.is_caught_up)
         wait = exchange.wait_for_updates
 
@@ -64,7 +64,7 @@ def test_background_thread_uses_uvloop_only_if_it_is_installed(package, monkeypa
         Learner(make_model(), address=running.address, learner_id=NAME) as learner,
     ):
         assert learner.wait_synced(60)
-        assert type(learner._worker._loop).__module__.startswith(package)
+        assert type(learner._session._worker._loop).__module__.startswith(package)
 
 
 def test_wait_synced_raises_permanent_errors():

@@ -59,5 +59,5 @@ async def test_round_uses_the_chunks_of_its_link(codec, size, seconds, largest, 
         learner.step(num_tokens=1)
         await until(lambda: learner.wait_synced(global_step=1))
         assert first_chunks == [largest, largest]
-        np.testing.assert_allclose(learner._exchange.bases[1], 0.5, rtol=1e-6)
+        np.testing.assert_allclose(learner._session.exchange.bases[1], 0.5, rtol=1e-6)
         assert await sizes_of_first_chunks(fleet, learner) == {CHUNK_BYTES}

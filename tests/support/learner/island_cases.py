@@ -141,7 +141,7 @@ def train_on_drawn_batches(kind: str, options: dict, seed: int | None, rate: flo
         for _ in range(14):
             model(torch.randint(7, (8,), generator=generator)).square().sum().backward()
             optimizer.step()
-    return [own, island._learner and island._learner._exchange.signals.learning_rate]
+    return [own, island._session and island._session.exchange.signals.learning_rate]
 
 
 def parameters() -> list:

@@ -42,9 +42,9 @@ def train(model: nn.Module, amount: float = 0.25) -> None:
 
 
 def local_vector(learner: Learner, fragment: int) -> torch.Tensor:
-    layout = learner._exchange.layout
+    layout = learner._session.exchange.layout
     out = torch.empty(layout.fragments[fragment].num_elements, device="cpu")
-    learner._parameters.read_fragment(layout.fragments[fragment], out)
+    learner._session.parameters.read_fragment(layout.fragments[fragment], out)
     return out
 
 

@@ -158,8 +158,8 @@ def checksum() -> list[str]:
 def held_elements() -> int:
     """The size of this rank's share of the published copies."""
     held = now.island._calls.held
-    learner = now.island._learner
-    bases = [] if learner is None else list(map(held.number, learner._exchange.bases.values()))
+    learner = now.island._session
+    bases = [] if learner is None else list(map(held.number, learner.exchange.bases.values()))
     return sum(held.shares[x].numel() for x in now.island._ranks.share(bases)[0])
 
 
@@ -277,7 +277,7 @@ def follow(stop_file: str) -> str:
 
 
 def _digests_of_model() -> list[str]:
-    carrier, layout = now.island._parameters.carrier, now.island._learner._exchange.layout
+    carrier, layout = now.island._parameters.carrier, now.island._session.exchange.layout
     return [carrier.digest(x, carrier.read(x)).hex() for x in layout.fragments]
 
 

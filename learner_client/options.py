@@ -1,0 +1,102 @@
+"""The arguments of ``Learner`` and ``Island``, resolved once against the ``DILOCO_*`` variables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.urls import Url
+from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.checkpoint.stateful import Stateful
+from learner_client.config.environment import ScriptSettings, read_environment
+from learner_client.config.settings import ClientSettings, check_connections
+from learner_client.core.connection import Change
+from learner_client.core.leadership import Move
+from learner_client.monitoring.journal import LearnerJournal
+from learner_client.sync.local import local_settings
+from learner_client.transport.base import Transport
+from learner_client.transport.runtime import Runtime
+
+
+@dataclass(kw_only=True)
+class LearnerOptions:
+    """The arguments that do not describe the model or its optimizer. See ``Learner`` for each.
+
+    An omitted one gets its default here. Those that only rank 0 of an island needs, such as the
+    address, are not required yet.
+
+    Attributes:
+        client: the settings, in which the arguments on checkpoints have replaced the variables.
+        is_local: whether the learner trains alone.
+
+    Raises:
+        UsageError: an argument or a variable is invalid.
+    """
+
+    learner_id: str | None = None
+    mode: str = "fleet"
+    settings: RunSettings | None = None
+    address: str | Sequence[str] = ""
+    run_id: str | None = None
+    frozen_weights: str | None = None
+    merged_buffers: str | Collection[str] | None = None
+    recover: str | None = None
+    checkpoints: str | Path | Url | None = None
+    checkpoint_every_s: float | None = None
+    resume_from: str | Path | Url | None = None
+    snapshots: SnapshotDirectory | str | Path | Url | None = None
+    stateful: Mapping[str, Stateful] | None = None
+    labels: Mapping[str, str] | None = None
+    join_timeout_s: float | None = 300.0
+    exit_on_sigterm: bool = True
+    security: Security | None = None
+    connections: int | None = None
+    metrics_address: str | None = None
+    journal: str | Path | LearnerJournal | None = None
+    environ: Mapping[str, str] | ClientSettings | None = None
+    on_change: Callable[[Change], None] | None = None
+    on_move: Callable[[Move], None] | None = None
+    transport: Callable[[], Transport] | None = None
+    connect: Callable[[str], Transport] | None = None
+    runtime: Runtime | None = None
+    client: ScriptSettings = field(init=False)
+    is_local: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.settings = local_settings(self.mode, self.settings)
+        self.is_local = self.settings is not None
+        self.environ = os.environ if self.environ is None else self.environ
+        self.client = client = self._read_settings(self.environ)
+        self.frozen_weights = self.frozen_weights or client.frozen_mode(self.learner_id)
+        if self.learner_id == "":
+            raise UsageError(Reason.CONFIG_INVALID, "learner_id is empty; give a stable name")
+        self.learner_id = self.learner_id or ("local" if self.is_local else client.learner_id)
+        for name in ("run_id", "merged_buffers", "connections"):
+            if getattr(self, name) is None:
+                setattr(self, name, getattr(client, name))
+        for name in ("address", "metrics_address", "journal"):
+            setattr(self, name, getattr(self, name) or getattr(client, name))
+        check_connections(self.connections or 0)
+
+    def load_security(self) -> Security:
+        """Returns ``security``, or reads the files that the variables name."""
+        return self.security or self.client.security()
+
+    def _read_settings(self, environ: Mapping[str, str] | ClientSettings) -> ScriptSettings:
+        if isinstance(environ, ClientSettings):
+            return ScriptSettings(
+                **{x.name: getattr(environ, x.name) for x in fields(ClientSettings)}
+            )
+        places = {
+            "checkpoints": self.checkpoints,
+            "resume_from": self.resume_from,
+            "snapshots": None,
+        }
+        if self.is_local:  # The variables describe a fleet's storage.
+            places = {name: place or "" for name, place in places.items()}
+        return read_environment(environ, checkpoint_every_s=self.checkpoint_every_s, **places)

@@ -1,0 +1,528 @@
+"""``Participant``: what a training loop sees of a run, as a ``Learner`` and as an ``Island``."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import multiprocessing
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import TracebackType
+from typing import Final, Self, TypeVar
+
+import torch
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import SCRIPT_ENDED
+from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.checkpoint.registry import Registry
+from learner_client.checkpoint.training_state import TrainingState
+from learner_client.data.position import DataPosition, Note, Reader, notes_of
+from learner_client.model.checks import check_not_capturing
+from learner_client.model.parameters import Parameters
+from learner_client.monitoring.overhead import Overhead, OverheadMeter
+from learner_client.monitoring.status import LearnerStatus
+from learner_client.options import LearnerOptions
+from learner_client.session import CLOSE_S, Session, View
+from learner_client.step import termination
+from learner_client.step.hooks import GlobalSchedule, StepHooks
+from learner_client.step.probe import LoopProbe
+from learner_client.step.watchdog import Watchdog
+
+_ADOPT_S: Final = 10.0
+
+T = TypeVar("T")
+
+Step = tuple[int, float | None, int | None]
+"""The tokens, the loss and the leased samples of an inner step."""
+
+
+class Participant(ABC):
+    """The members that ``Learner`` and ``Island`` share. In an island, every rank has one.
+
+    It does what belongs to one process: hooks, schedulers, data loaders, signals and timing. The
+    `Session` on rank 0 does the rest, and a subclass says how calls reach it.
+    """
+
+    _session: Session | None = None
+    _loss: float | torch.Tensor | None = None
+    _stepped_at = 0.0
+    _has_checkpoints = _restores_itself = _has_adopted = False
+
+    def __init__(
+        self, options: LearnerOptions, hooks: StepHooks, schedule: GlobalSchedule, rank: int
+    ) -> None:
+        self._options, self._hooks, self._schedule, self._rank = options, hooks, schedule, rank
+        self._position = DataPosition()
+        self._probe = LoopProbe(self._position)
+        self._meter = OverheadMeter()
+        # Any rank that hangs stops rank 0, which has the timeout. The others only log stacks.
+        self._watchdog = Watchdog(
+            f"rank {rank}" if rank else str(options.learner_id),
+            0.0 if rank else options.client.step_timeout_s,
+            may_idle=lambda: (
+                self.finished or (not rank and self._root.exchange.is_waiting_for_data)
+            ),
+            on_timeout=lambda message: self._root.warn(Reason.STALLED, message),
+        )
+        self._termination = termination.Termination()
+        self._termination.exits = options.exit_on_sigterm
+        self._supervision = contextlib.ExitStack()
+
+    def _open_session(
+        self,
+        parameters: Parameters,
+        registry: Registry | None,
+        training_state: Callable[[], TrainingState] | None = None,
+    ) -> bool:
+        """Creates the session of rank 0. Returns whether it has checkpoints."""
+        self._session = session = Session(
+            self._options,
+            parameters,
+            registry,
+            probe=self._probe,
+            meter=self._meter,
+            watchdog=self._watchdog,
+            training_state=training_state,
+        )
+        self._termination.drain = session.drain
+        self._termination.leave = lambda: session.leave("SIGTERM")
+        return session.states.has_files
+
+    @property
+    def _root(self) -> Session:
+        assert self._session is not None, "on rank 0"
+        return self._session
+
+    @property
+    @abstractmethod
+    def _view(self) -> View:
+        """The session's state. Raises ``CONFIG_CONFLICT`` before the join."""
+
+    @abstractmethod
+    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+        """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
+
+    @abstractmethod
+    def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
+        """Brings every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
+
+    @abstractmethod
+    def _align_copies(self) -> None:
+        """Sets this rank's evaluation weights to the model's."""
+
+    # -- training loop ---------------------------------------------------------------------
+
+    def step(
+        self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
+    ) -> None:
+        """Ends an inner step. Call it after ``optimizer.step()``. It never waits for the network.
+
+        It counts the step, writes pending updates into the model, copies the fragments that are due
+        next and queues a report. It also copies the inner state if a peer has requested it, and the
+        training state if a snapshot or checkpoint is due.
+
+        Args:
+            num_tokens: tokens trained in this step. In an island, those of this rank's batch. Of
+                the ranks that share a batch, the highest number counts.
+            loss: training loss of this step, in nats per token. An island reports the mean of its
+                batches, weighted by their tokens.
+            num_samples: leased samples trained in this step. The default is all samples handed out
+                and not yet counted. Pass it if a DataLoader prefetches, on all ranks or on none.
+
+        Raises:
+            DilocoError: ``FENCED`` if another process has joined under this learner id,
+                ``NON_FINITE`` if the parameters keep becoming NaN, or any other permanent rejection
+                by the synchronizer.
+            UsageError: the optimizer is hooked, the model has new trainable parameters, or the
+                loop undoes the updates.
+            SystemExit: this is the second step after SIGTERM, and the loop ignores ``draining``.
+        """
+        try:
+            self._hooks.check_unhooked()
+            self._step(num_tokens, loss, num_samples)
+        except DilocoError as error:  # A trainer's callback may never call __exit__.
+            if self._session is not None:
+                self._session.record_error(error)
+            raise
+
+    def record_loss(self, loss: float | torch.Tensor) -> None:
+        """Sets the loss that the next inner step reports, for status, metrics and plots.
+
+        If the optimizer is hooked, call this before ``optimizer.step()``. Reading a GPU tensor
+        synchronizes with the GPU, as ``loss.item()`` does.
+        """
+        self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+
+    def record_learning_rate(self, rate: float) -> None:
+        """Sets the learning rate that inner steps report from now on, for warnings and plots.
+
+        Without it, they report the rate of the optimizer, if the learner knows one.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if the rate is negative or not finite.
+        """
+        if not 0 <= (rate := float(rate)) < math.inf:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"the learning rate is {rate}; give a finite number >= 0"
+            )
+        self._probe.recorded_rate = rate
+
+    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+        check_not_capturing()
+        if (
+            pause_s := self._options.client.pause_after(time.perf_counter() - self._stepped_at)
+        ) > 0:
+            time.sleep(pause_s)
+        began = time.perf_counter()
+        recorded, self._loss = self._loss if loss is None else loss, None
+        # A float, such as the sum of a mask, would fail in the report and look like an outage.
+        step = (
+            int(num_tokens),
+            None if recorded is None else float(recorded),
+            None if num_samples is None else int(num_samples),
+        )
+        self._watchdog.on_step()
+        warnings = self._position.on_step(self.local_step + 1)
+        is_terminated = self._send_step(step, self._position.note, warnings)
+        self._schedule.follow(self.global_step)
+        now = time.perf_counter()
+        self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
+        self._stepped_at = now
+        if is_terminated:
+            self._termination.end_loop()
+        self._probe.fingerprints.look_ahead()
+
+    def _step_session(self, step: Step, notes: Sequence[Note], warnings: Sequence[str]) -> None:
+        for message in warnings:
+            self._root.warn(Reason.DATA_NOT_RESUMED, message)
+        self._probe.loaders = notes_of(self.local_step + 1, notes)
+        self._root.step(*step)
+
+    def batches(
+        self, loader: Iterable[T], *, start: int | None = None, shuffle_seed: int | None = None
+    ) -> Iterator[T]:
+        """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
+
+        Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
+        it. This method does not split the data among learners; use ``shard`` for that.
+
+        After a restart, a loader continues where this learner stopped, if it begins that epoch as
+        it did before. Otherwise it starts at its first batch, with a warning. This applies only to
+        a learner with checkpoints or snapshots, unless the script has restored it.
+
+        Args:
+            loader: any iterable. An iterator gives only one epoch. In an island, the loader must
+                have the same length on all ranks.
+            start: the number of batches to skip instead, counted over all epochs. A loader that
+                cannot skip by index loads and drops those of the current epoch, or all of them if
+                it has no length.
+            shuffle_seed: with the epoch, it determines the order of PyTorch's random samplers,
+                instead of their own or the global generator.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` for an empty loader or a negative ``start``,
+                ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
+            SystemExit: the loop would begin after SIGTERM, and the script ignores ``draining``.
+        """
+        return self._batches_of(self._position.add(loader, start, shuffle_seed))
+
+    def _batches_of(self, reader: Reader[T]) -> Iterator[T]:
+        if not self._options.is_local:
+            _check_workers(reader.epochs.loader)
+        if reader.start is not None and reader.start < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"start is {reader.start}; at least 0")
+        if self._is_over():
+            if not self.finished:
+                self._termination.exit_unless_noticed()
+            return
+        may_resume = self._has_checkpoints and not self._restores_itself
+        with self.paused():  # A stream may take long to reach its place.
+            may_resume &= self.settings.data_mode == "shards"
+            self._position.begin(reader, self.local_step, may_resume=may_resume)
+        with contextlib.closing(self._position.read(reader)) as batches:
+            for batch in batches:
+                self._probe.fingerprints.on_batch(batch)
+                yield batch
+                if self._is_over():
+                    return
+
+    def _is_over(self) -> bool:
+        view = self._view
+        return view.finished or view.draining
+
+    def seed(self, base: int = 0) -> int:
+        """Returns a seed for the generators that draw this process's data, from 0 to 2**32 - 1.
+
+        It depends on the shard, the data-parallel rank and the position in the run. Learners
+        therefore draw different batches, and a restarted one draws new ones. Call it after
+        entering.
+
+        Args:
+            base: the experiment's own seed. Each value gives other seeds.
+        """
+        # A learner that takes over a shard under a new id begins at local step 0 again.
+        text = f"{base} {self.shard} {self.rank_shard[0]} {self.local_step} {self.global_step}"
+        return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
+
+    def paused(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the step timeout does not run, such as for a long upload."""
+        return self._watchdog.paused()
+
+    def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
+        """Waits until the learner is online and up to date, and writes updates into the model.
+
+        Call it between steps, for example before an evaluation. Unlike ``adopt_published``, it
+        keeps the local progress of fragments that have no update. The learner contributes nothing
+        while it waits.
+
+        Args:
+            timeout_s: seconds to wait. The call never waits under ``async with`` or in local mode.
+            global_step: also wait until this global step is reached.
+
+        Returns:
+            False if the wait timed out.
+
+        Raises:
+            DilocoError: as ``step``.
+        """
+        with self.paused():
+            is_synced = self._call("wait_synced", lambda x: x.wait_synced(timeout_s, global_step))
+        self._schedule.follow(self.global_step)
+        return is_synced
+
+    def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
+        """Overwrites the model with the published parameters, which all learners share.
+
+        Call it after the loop, before saving the model, or between steps. It discards local
+        progress since the last updates. It also takes the merged buffers, and sets the optimizer's
+        evaluation weights. If the run is complete, it waits for the final updates and buffers.
+
+        Args:
+            timeout_s: seconds to wait for updates in flight. After a timeout, and under ``async
+                with``, the newest parameters received so far are used.
+
+        Returns:
+            The global step of the newest update in the model.
+        """
+        with self.paused():
+            self._call("adopt_published", lambda session: session.adopt_published(timeout_s))
+        self._schedule.follow(self.global_step)
+        self._align_copies()
+        self._has_adopted = True
+        return self.global_step
+
+    # -- state -------------------------------------------------------------------------------
+
+    @property
+    def finished(self) -> bool:
+        """True once the run is complete."""
+        return self._view.finished
+
+    @property
+    def draining(self) -> bool:
+        """True once an operator or SIGTERM has asked this learner to finish its step and leave.
+
+        A script that has seen it gets no ``SystemExit``, and must tell a stop from the end itself.
+        """
+        is_draining = self._view.draining
+        self._termination.is_noticed |= is_draining
+        return is_draining
+
+    @property
+    def global_step(self) -> int:
+        """Global step of the newest applied update. Learning-rate schedules follow it."""
+        return self._view.global_step
+
+    @property
+    def local_step(self) -> int:
+        """Inner steps of this learner id, across restarts. Use it to resume the data."""
+        return self._view.local_step
+
+    @property
+    def shard(self) -> int:
+        """This learner's data shard. With fixed shards it is below ``settings.num_learners``."""
+        return self._view.shard
+
+    @property
+    def settings(self) -> RunSettings:
+        """The run's settings, as received from the synchronizer."""
+        return self._view.settings
+
+    @property
+    def incarnation(self) -> Incarnation:
+        """The incarnation that the synchronizer granted to this process when it joined."""
+        return self._view.incarnation
+
+    @property
+    def global_version(self) -> Version:
+        """Term, global step and digest of the newest applied update.
+
+        A global step can repeat, for example after a snapshot is restored, but a version cannot.
+        ``status.versions`` has the version of each fragment.
+        """
+        _ = self._view
+        return max(self.status.versions.values(), key=lambda v: (v.term, v.global_step, v.digest))
+
+    @property
+    def progress(self) -> float:
+        """The fleet's progress from 0 to 1, for a manual learning-rate schedule.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if the run has no ``total_global_steps``.
+        """
+        if not (total := self.settings.total_global_steps):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "progress needs a run with an end; set total_global_steps, or write the schedule "
+                "over global_step",
+            )
+        return min(self.global_step / total, 1.0)
+
+    @property
+    def rank_shard(self) -> tuple[int, int]:
+        """The pair (index, count). With fixed shards, read ``samples[index::count]``."""
+        return self.shard, self.settings.num_learners
+
+    @property
+    def overhead(self) -> Overhead:
+        """This process's time inside ``step``, including waits for slower ranks."""
+        return self._meter.read()
+
+    @property
+    @abstractmethod
+    def status(self) -> LearnerStatus:
+        """The learner's state and counters."""
+
+    # -- saving ----------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """Returns counters, versions and published copies, to save with the model and optimizer.
+
+        Call it between steps. The result is a flat dict of CPU tensors, suitable for safetensors.
+        An island's has no published copies, which lie on all ranks, and is empty except on rank 0.
+        """
+        return {} if self._session is None else self._session.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Resumes from a ``state_dict``. Call it before entering.
+
+        Restore the model from the same checkpoint. Fragments that have had no update since then
+        keep their local progress. The others are overwritten. An island takes rank 0's state.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if ``state`` is not a learner's state,
+                ``CONFIG_CONFLICT`` if the learner has already joined.
+        """
+        self._call("load_state_dict", lambda session: session.load_state_dict(state))
+        self._restores_itself = True
+
+    def assume_restored(self) -> None:
+        """Declares that the script restores the optimizer by itself. Call it before entering.
+
+        The learner then reads no checkpoint, asks no peer, skips no batches and does not warn of
+        fresh state. ``load_state_dict`` implies it.
+        """
+        if self._session is not None:
+            self._session.states.declare_restored()
+        self._restores_itself = True
+
+    # -- entering and leaving --------------------------------------------------------------
+
+    def __enter__(self) -> Self:
+        """Joins, waits for the published parameters and writes them into the model."""
+        entered_at, is_supervised = time.perf_counter(), not self._options.is_local
+        with contextlib.ExitStack() as supervision:
+            if is_supervised:
+                supervision.enter_context(self._termination.handling())
+            self._join()
+            self._begin(entered_at)
+            if is_supervised:
+                self._termination.timeout_s = self._options.client.stop_timeout_s
+                supervision.enter_context(self._watchdog.watching())
+            self._supervision = supervision.pop_all()
+        return self
+
+    def _join(self) -> None:
+        self._call("enter", Session.join)
+
+    def _begin(self, entered_at: float) -> None:
+        try:
+            if (row := self._call("enter", lambda session: session.grant.loaders)) is not None:
+                local_step, starts, places = row
+                own = self._rank % len(starts)
+                self._position.load_note(local_step, Note(starts[own], places[own]))
+            self._schedule.follow(self.global_step)
+        except BaseException:
+            self._leave("gave up joining")
+            raise
+        self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
+        self._stepped_at = self._meter.joined(entered_at=entered_at)
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Leaves the run. An exception propagates, without waiting for the other ranks.
+
+        Raises:
+            SystemExit: see ``exit_on_sigterm``.
+        """
+        # After SIGTERM, all ranks raise at the same step boundary.
+        is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
+        # A run without an end can only ever be stopped, unless the script wants a final model.
+        looks_complete = (
+            is_stop
+            and kind is not SystemExit
+            and not self.finished
+            and bool(self.settings.total_global_steps or self._has_adopted or kind)
+        )
+        if kind is None or is_stop:
+            self.close(SCRIPT_ENDED)
+        else:
+            self._leave(self._reason_after(kind, error))
+        if looks_complete:
+            self._termination.exit_unless_noticed()
+
+    def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
+        """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
+        if self._session is not None:
+            self._session.record_error(error)
+            if isinstance(error, Exception):
+                self._session.states.skip_last_checkpoint()
+        return termination.reason_for_leaving(kind, error)
+
+    def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
+        """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.
+
+        With ``checkpoints``, it also writes a last one, however long that takes.
+        """
+        self._leave(reason, timeout_s)
+
+    def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
+        """Leaves without meeting the other ranks."""
+        with self._supervision, self.paused():
+            self._hooks.remove()
+            if self._session is not None:
+                self._session.close(reason, timeout_s)
+
+
+def _check_workers(loader: object) -> None:
+    """Raises ``CONFIG_CONFLICT`` if gRPC's fork handlers would kill the loader's workers."""
+    are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "false")
+    if are_off or not getattr(loader, "num_workers", 0):
+        return
+    context = getattr(loader, "multiprocessing_context", None) or multiprocessing
+    if context.get_start_method() == "fork":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "gRPC's fork handlers are on, as when grpc is imported before Learner, and would kill "
+            "this loader's workers; start Python with GRPC_ENABLE_FORK_SUPPORT=0, or give the "
+            'loader multiprocessing_context="spawn"',
+        )

@@ -1,0 +1,457 @@
+"""One learner's session with a run: the join, the work between two steps, and the leave."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+import torch
+
+from decoupled_diloco import fault_points
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import SCRIPT_ENDED
+from decoupled_diloco.values.versions import Incarnation
+from learner_client.checkpoint.finder import RunFacts
+from learner_client.checkpoint.registry import Registry
+from learner_client.checkpoint.saved_state import saved_state_from
+from learner_client.checkpoint.training_state import TrainingState
+from learner_client.core.connection import Event, State
+from learner_client.model.module_buffers import buffers_of
+from learner_client.model.parameters import KnowsModel, Parameters
+from learner_client.model.saved_forms import export_names_of
+from learner_client.monitoring.metrics import LearnerCollector
+from learner_client.monitoring.monitor import Monitor
+from learner_client.monitoring.overhead import OverheadMeter
+from learner_client.monitoring.status import LearnerStatus, not_joined, status_of
+from learner_client.options import LearnerOptions
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Grant
+from learner_client.step import termination
+from learner_client.step.boundary import Boundary
+from learner_client.step.divergence import DivergenceGuard
+from learner_client.step.frozen_check import FrozenCheck
+from learner_client.step.probe import LoopProbe
+from learner_client.step.watchdog import Watchdog
+from learner_client.sync import join_wait
+from learner_client.sync.buffer_sync import BufferSync, Fetched
+from learner_client.sync.carrier import carrier_of
+from learner_client.sync.link import Identity
+from learner_client.sync.local import LocalRun
+from learner_client.sync.state_manager import StateManager, StateOptions
+from learner_client.sync.worker import Worker
+from learner_client.transport.leaders import LeaderSearch, search_for
+
+_LOG = logging.getLogger("learner_client.learner")
+CLOSE_S: Final = 5.0
+
+
+class View(NamedTuple):
+    """The state of a learner that has joined. ``Learner`` has a property for each field."""
+
+    finished: bool
+    draining: bool
+    global_step: int
+    local_step: int
+    shard: int
+    incarnation: Incarnation
+    settings: RunSettings
+
+
+class Session:
+    """Connects parameters to a run. A ``Learner`` has one, and an ``Island`` has one on rank 0.
+
+    Args:
+        options: the resolved arguments.
+        parameters: the weights, of all ranks in an island.
+        registry: the state to save, of all ranks in an island. None if the optimizer is unknown.
+        probe: observes the loop.
+        meter: the loop's overhead, for metrics.
+        watchdog: watches the training thread.
+        training_state: replaces the state that goes into snapshots.
+
+    Attributes:
+        exchange: shared with the background thread.
+        states: saves and restores.
+        metrics: the Prometheus collector.
+
+    Raises:
+        UsageError: the options are incomplete or in conflict.
+    """
+
+    _search: LeaderSearch | None = None
+    _worker: Worker | LocalRun | None = None
+    _task: asyncio.Task[None] | None = None
+    _stepped_at = 0.0
+    _is_training = False
+
+    def __init__(
+        self,
+        options: LearnerOptions,
+        parameters: Parameters,
+        registry: Registry | None,
+        *,
+        probe: LoopProbe,
+        meter: OverheadMeter,
+        watchdog: Watchdog,
+        training_state: Callable[[], TrainingState] | None,
+    ) -> None:
+        client, address = options.client, options.address
+        if not (options.is_local or options.transport):
+            address = address or client.required("address")
+        name = options.learner_id or client.required("learner_id")
+        security = options.load_security()
+        self._options, self._meter = options, meter
+        self._identity = Identity(
+            learner_id=name,
+            run_id=options.run_id or "",
+            labels={
+                "pid": str(os.getpid()),
+                "host": socket.gethostname(),
+                **(options.labels or {}),
+            },
+        )
+        self._monitor = Monitor(
+            options.journal, options.metrics_address, options.on_change, options.on_move
+        )
+        self.exchange = exchange = Exchange(name, on_change=self._monitor.on_change)
+        exchange.is_divided = carrier_of(parameters).is_divided
+        exchange.idle_seconds = lambda: watchdog.idle_s
+        self.metrics = LearnerCollector(name, exchange, meter, security)
+        self._is_metrics_public = security.insecure or client.is_page_open
+
+        self.parameters, self.probe = parameters, probe
+        self._model = parameters if isinstance(parameters, KnowsModel) else None
+        self._boundary = Boundary(name, parameters, exchange)
+        self._divergence = DivergenceGuard(name, exchange)
+        buffers = buffers_of(parameters, options.merged_buffers or ())
+        shared = None if options.is_local else buffers
+        self._buffers = BufferSync(name, shared, exchange)
+        self._frozen_check = FrozenCheck(None if shared is None else shared.module, exchange)
+        state_options = _state_options(options, registry, training_state)
+        self.states = StateManager(
+            name, exchange, registry, state_options, self._boundary.saved_state
+        )
+
+        if not options.is_local:
+            self._search = search_for(
+                address,
+                name=name,
+                run_id=self._identity.run_id,
+                security=security,
+                transport=options.transport,
+                connect=options.connect,
+                runtime=options.runtime,
+                on_move=self._monitor.on_move,
+                connections=options.connections or 0,
+            )
+
+    # -- state -------------------------------------------------------------------------------
+
+    @property
+    def grant(self) -> Grant:
+        """The leader's response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
+        if self.exchange.grant is None:
+            raise UsageError(Reason.CONFIG_CONFLICT, "the learner has not joined; enter it first")
+        return self.exchange.grant
+
+    @property
+    def view(self) -> View:
+        """The state that a script can ask for."""
+        grant, core, state = self.grant, self.exchange.core, self.exchange.connection.state
+        global_step, total = core.global_step, grant.settings.total_global_steps
+        return View(
+            finished=state is State.FINISHED or 0 < total <= global_step,
+            draining=state is State.DRAINING,
+            global_step=global_step,
+            local_step=core.local_step,
+            shard=grant.shard,
+            incarnation=grant.incarnation,
+            settings=grant.settings,
+        )
+
+    @property
+    def status(self) -> LearnerStatus:
+        """The state of the connection, and the counters."""
+        address = "" if self._search is None else self._search.leadership.current
+        return status_of(self.exchange, address)
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """See ``Learner.state_dict``."""
+        _ = self.grant
+        return self._boundary.saved_state().to_dict()
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """See ``Learner.load_state_dict``."""
+        if self._worker is not None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "load the state before entering: the learner has joined"
+            )
+        self.states.declare_restored(saved_state_from(state))
+
+    # -- training loop ---------------------------------------------------------------------
+
+    def step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+        """Ends an inner step. See ``Learner.step``."""
+        worker, began = self._running(), time.perf_counter()
+        if num_tokens < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
+        if self.exchange.failure is not None:
+            raise self.exchange.failure
+        self.exchange.signals = self.probe.after_step()
+        self.states.before_step()
+        self._check_model()
+        if has_diverged := self._divergence.needs_restore():
+            self.exchange.void_progress()
+        if isinstance(worker, LocalRun):
+            worker.publish_due()
+        progress = self.exchange.data.trained(num_samples)
+        is_captured = self._boundary.cross(num_tokens, progress, self.states.capture_for_snapshot)
+        if is_captured and isinstance(worker, Worker):
+            worker.on_checkpoint_captured()
+        if has_diverged:
+            self.states.repair()
+            self._buffers.repair()
+        self._buffers.after_step(num_tokens, is_finished=self.view.finished)
+        self.states.after_step()
+        now = time.perf_counter()
+        loop_s, self._stepped_at = now - self._stepped_at, now
+        self.exchange.report(
+            num_tokens=num_tokens,
+            loss=loss,
+            step_s=loop_s,
+            overhead_s=now - began,
+            progress=progress,
+        )
+        self._wake()
+        self._monitor.journal.on_step(
+            self.exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
+        )
+
+    def _check_model(self) -> None:
+        if self._model is None or self.exchange.layout is None:
+            return
+        self._model.check_step(self.exchange.layout)
+        self._frozen_check.on_step(self.exchange.layout)
+        if self._model.replacement.were_replaced():
+            self.exchange.void_progress()
+        for message in self._model.replacement.take_warnings():
+            self.exchange.warn(Reason.WEIGHTS_REPLACED, message)
+
+    def wait_synced(self, timeout_s: float, global_step: int) -> bool:
+        """See ``Learner.wait_synced``."""
+
+        def is_synced(is_caught_up: bool) -> bool:
+            if self.exchange.failure is not None:
+                raise self.exchange.failure
+            if self.view.finished:
+                return self.view.global_step >= max(
+                    global_step, self.grant.settings.total_global_steps
+                )
+            return is_caught_up and self.view.global_step >= global_step
+
+        return self._catch_up(is_synced, timeout_s)
+
+    def adopt_published(self, timeout_s: float) -> None:
+        """Writes the published copies and buffers into the model."""
+        if isinstance(worker := self._running(), LocalRun):
+            worker.publish_all()
+        total = self.grant.settings.total_global_steps
+        self._catch_up(
+            lambda _: not self.view.finished or self.view.global_step >= total, timeout_s
+        )
+        self._boundary.write_published()
+        self._buffers.adopt(
+            timeout_s if self._task is None else 0.0, is_finished=self.view.finished
+        )
+
+    def _catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
+        has_thread = isinstance(self._running(), Worker) and self._task is None
+        return self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
+
+    def warn(self, reason: Reason, message: str) -> None:
+        """Logs a warning and sends it at once. Any thread may call it."""
+        self.exchange.warn(reason, message)
+        self._wake()
+
+    def drain(self) -> None:
+        """Asks the loop to end, because of SIGTERM. Any thread may call it."""
+        self.exchange.on_event(Event.DRAIN, "drain", "SIGTERM")
+
+    # -- joining and leaving ---------------------------------------------------------------
+
+    def join(self) -> None:
+        """Starts the background thread, and writes the published parameters into the model."""
+        if isinstance(worker := self._make_worker(), Worker):
+            worker.start_thread()
+        with self._joining():
+            patience = self.exchange.join_progress, self._options.join_timeout_s
+            join_wait.wait_for(self.exchange.synced, *patience)
+            self._begin(join_wait.wait_for(self._buffers.fetch(), *patience))
+
+    async def join_in_loop(self) -> None:
+        """Like `join`, but runs the background work in the current event loop."""
+        if isinstance(worker := self._make_worker(), Worker):
+            self._task = asyncio.get_running_loop().create_task(worker.run())
+        with self._joining():
+            patience = self.exchange.join_progress, self._options.join_timeout_s
+            await join_wait.await_for(self.exchange.synced, *patience)
+            self._begin(await join_wait.await_for(self._buffers.fetch(), *patience))
+
+    @contextlib.contextmanager
+    def _joining(self) -> Iterator[None]:
+        try:
+            yield
+        except TimeoutError:
+            error = not_joined(self.exchange, self._options.join_timeout_s)
+            self.close("gave up joining")
+            raise error from None
+        except BaseException as failure:
+            self.record_error(failure)
+            self.close("gave up joining")
+            raise
+
+    def record_error(self, error: BaseException | None) -> None:
+        """Writes an error of the library to the journal, where the launcher reads it."""
+        self._monitor.journal.on_error(error)
+
+    def close(self, reason: str, timeout_s: float = CLOSE_S) -> None:
+        """Writes the last checkpoint and leaves. Idempotent."""
+        if self._worker is None:
+            return
+        with self._resources:
+            self.probe.fingerprints.stop()
+            self._buffers.before_leaving()
+            self.states.save_at_stop(
+                lambda: self._model is not None and self._model.replacement.have_changed()
+            )
+            self.leave(reason, timeout_s)
+            self.states.close()
+
+    async def wait_closed(self) -> None:
+        """Waits until the background work of `join_in_loop` has ended."""
+        if self._task is not None:
+            await self._task
+
+    def leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
+        """Leaves the run without saving anything. Any thread may call it."""
+        if self._worker is None:
+            return
+        was_training, self._is_training = self._is_training, False
+        draining = self.exchange.connection.state is State.DRAINING  # Leaving changes the state.
+        if termination.is_requested():
+            # Launchers restart a terminated learner, but not one that an operator drained.
+            reason, draining = "SIGTERM", False
+        elif reason == SCRIPT_ENDED:
+            reason = termination.stop_signal() or reason
+        self._worker.stop(reason)
+        if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
+            _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
+        if was_training:
+            self._monitor.journal.on_leave(
+                local_step=self.view.local_step,
+                finished=self.view.finished,
+                draining=draining,
+                calls_in_training=self._meter.num_calls,
+            )
+
+    def _make_worker(self) -> Worker | LocalRun:
+        if self._worker is not None:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "a Learner is entered once; create a new one to join again"
+            )
+        environ = self._options.environ
+        if isinstance(environ, Mapping) and fault_points.VARIABLE in environ:
+            fault_points.arm(environ)  # For `diloco chaos run`.
+        with contextlib.ExitStack() as opened:
+            opened.enter_context(
+                self._monitor.running(self.metrics, insecure=self._is_metrics_public)
+            )
+            self._worker = self._new_worker()
+            self._resources = opened.pop_all()
+        return self._worker
+
+    def _new_worker(self) -> Worker | LocalRun:
+        frozen = () if self._model is None else self._model.frozen_tensors()
+        if (settings := self._options.settings) is not None:
+            self.states.restore(RunFacts())
+            return LocalRun(self.exchange, self.parameters, settings, self.states.saved, frozen)
+        assert self._search is not None, "a learner of a fleet"
+        self._buffers.copy_initial()
+        self._frozen_check.watch(tensor.name for tensor in frozen)
+        names = export_names_of(self.parameters)
+        return Worker(
+            exchange=self.exchange,
+            parameters=self.parameters,
+            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
+            search=self._search,
+            runtime=self._options.runtime,
+            states=self.states,
+            buffers=self._buffers,
+        )
+
+    def _begin(self, buffers: Fetched) -> None:
+        saved = self.states.saved
+        self._boundary.begin(saved, self.grant.settings)
+        self._buffers.begin(buffers, is_restored=saved is not None and not self.view.finished)
+        self.states.begin(self._monitor.journal, is_finished=self.view.finished)
+        if saved is not None:
+            saved.published.clear()  # else they outlive the updates that replace them
+            self._wake()
+        if self.view.finished:
+            _LOG.warning("the run is complete; to train again, start a new run with an empty store")
+        if self._model is not None and not self._options.is_local:
+            self._resources.enter_context(self._model.replacement.watching())
+        # The leader hands out leased data, and rightly hands out a lost lease again.
+        if (
+            not self._options.is_local
+            and self._options.client.check_batches
+            and self.grant.settings.data_mode == "shards"
+        ):
+            self.probe.watch_batches(self.view.local_step)
+        self._stepped_at = time.perf_counter()
+        self._is_training = True
+        self._monitor.journal.on_join(self.exchange)
+
+    def _wake(self) -> None:
+        if isinstance(self._worker, Worker):
+            self._worker.wake()
+
+    def _running(self) -> Worker | LocalRun:
+        if self._worker is None or self.exchange.grant is None:
+            raise UsageError(Reason.CONFIG_CONFLICT, "call this only inside 'with learner:'")
+        return self._worker
+
+
+def _state_options(
+    options: LearnerOptions,
+    registry: Registry | None,
+    training_state: Callable[[], TrainingState] | None,
+) -> StateOptions:
+    client, snapshots, recover = options.client, options.snapshots, options.recover
+    can_save = registry is not None and registry.can_save
+    for name in () if can_save else ("checkpoints", "resume_from", "stateful"):
+        if getattr(options, name):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{name} needs an nn.Module and its optimizer; pass the optimizer, or "
+                "inner_state=OptimizerState(model, optimizer)",
+            )
+    return StateOptions(
+        recover=recover if recover is not None else client.recover if registry else "params",
+        checkpoints=client.checkpoints,
+        checkpoint_every_s=client.checkpoint_every_s,
+        resume_from=client.resume_from,
+        snapshots=client.snapshots
+        if snapshots is None and (training_state or can_save)
+        else snapshots,
+        training_state=training_state,
+        join_timeout_s=options.join_timeout_s,
+    )
