@@ -1,0 +1,158 @@
+"""A generated script sees the same with a learner as without one, also across a stop or a kill."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import signal
+import sys
+
+import pytest
+
+from tests.support.learner import ordinary_scripts as scripts
+from tests.support.learner.learner_kit import make_settings
+from tests.support.learner.ordinary_scripts import NUM_STEPS, ORDERS, Learner, Plain, Recipe
+from tests.support.learner.scripted_synchronizer import until
+from tests.support.synchronizer.fake_learner import serving
+
+pytestmark = pytest.mark.asyncio
+
+
+def seeds(first, num_rounds=4):
+    """One recipe for each order, and more of them before a release."""
+    numbers = range(first * len(ORDERS), (first + num_rounds) * len(ORDERS))
+    more = [pytest.param(x, marks=pytest.mark.release) for x in numbers[len(ORDERS) :]]
+    return pytest.mark.parametrize("seed", [*numbers[: len(ORDERS)], *more])
+
+
+class Killed(Exception):  # noqa: N818
+    """Like a kill, an error leaves no last checkpoint."""
+
+
+class Launcher:
+    """Starts a script with the variables that ``diloco run`` sets."""
+
+    def __init__(self, fleet, folder):
+        self.fleet, self.rows = fleet, []
+        self.variables = {
+            "DILOCO_ADDRESS": fleet.address,
+            "DILOCO_LEARNER_ID": "a",
+            "DILOCO_CHECKPOINTS": str(folder / "checkpoints"),
+            "DILOCO_JOURNAL": str(folder / "journal.jsonl"),
+        }
+
+    def learner(self, *arguments, **options):
+        return Learner(*arguments, environ=self.variables, **options)
+
+    async def reported(self, step):
+        await until(
+            lambda: getattr(self.fleet.engine.core.state.roster.find("a"), "local_step", 0) >= step,
+            100,
+        )
+
+    async def run(self, recipe, stop_at=None, kill_at=None):
+        def after_step(learner):
+            if learner.local_step == kill_at:
+                asyncio.run(self.reported(kill_at))
+                raise Killed
+            return learner.local_step == stop_at
+
+        with contextlib.suppress(Killed):
+            await asyncio.to_thread(
+                scripts.script, recipe, self.learner, self.rows.append, after_step
+            )
+
+
+@contextlib.asynccontextmanager
+async def launching(folder, *, merges=False):
+    """Without a quorum there are no updates, so even the weights must equal the plain ones."""
+    settings = make_settings(
+        num_learners=2, quorum=1 if merges else 2, startup_wait_s=0.0, total_global_steps=10**6
+    )
+    async with serving(settings=settings) as fleet:
+        yield Launcher(fleet, folder)
+
+
+def plainly(recipe):
+    scripts.script(recipe, Plain, (rows := []).append)
+    assert len(rows) == NUM_STEPS + 1
+    return rows
+
+
+def assert_same(rows, expected, but=()):
+    for row, plain in zip(rows, expected, strict=True):
+        for name in (row.keys() | plain.keys()) - set(but):
+            assert row.get(name) == plain.get(name), f"{name} of step {plain.get('step')}"
+
+
+@seeds(0)
+@pytest.mark.parametrize("merges", [False, True])
+async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(
+    tmp_path, seed, merges
+):
+    recipe = Recipe.drawn(seed + merges * 10 * len(ORDERS), changes_collation=True)
+    async with launching(tmp_path, merges=merges) as launcher:
+        await launcher.run(recipe)
+    assert_same(launcher.rows, plainly(recipe), but=["weights"] * merges)
+
+
+@seeds(20)
+async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
+    recipe = Recipe.drawn(seed)
+    async with launching(tmp_path) as launcher:
+        for stop_at in (2 + seed % 17, 27 + seed % 23, None):
+            await launcher.run(recipe, stop_at=stop_at)
+    # A loader that the script starts anew draws a seed, and weights that it edited last are void.
+    is_anew = recipe.order == "own position"
+    but = ["random"] * is_anew + ["weights"] * (is_anew or bool(recipe.edit))
+    assert_same(launcher.rows, plainly(recipe), but)
+    assert ("DATA_NOT_RESUMED" in caplog.text) == is_anew
+
+
+@seeds(30)
+async def test_a_killed_script_continues_its_data(tmp_path, seed):
+    """The first kill comes after a checkpoint, and the second also costs the disk."""
+    recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)
+    async with launching(tmp_path, merges=True) as launcher:
+        await launcher.run(recipe, stop_at=2 + seed % 7)
+        await launcher.run(recipe, kill_at=11 + seed % 19)
+        await launcher.run(recipe, kill_at=33 + seed % 13)
+        shutil.rmtree(tmp_path / "checkpoints")
+        await launcher.run(recipe)
+    assert_same(
+        launcher.rows,
+        plainly(recipe),
+        but=["weights", "random"] if recipe.order == "own position" else ["weights"],
+    )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("seed", "number"),
+    [(1, signal.SIGTERM), (2, signal.SIGKILL), (4, signal.SIGTERM), (14, signal.SIGKILL)],
+)
+async def test_a_process_with_workers_continues_after_a_signal(tmp_path, seed, number):
+    async def start(log, *arguments, **variables):
+        command = sys.executable, "-m", scripts.__name__, seed, tmp_path / log, *arguments
+        return await asyncio.create_subprocess_exec(
+            *map(str, command),
+            env=os.environ | variables,
+            stdin=asyncio.subprocess.PIPE,
+            start_new_session=True,
+        )
+
+    def rows(log):
+        return [json.loads(x) for x in (tmp_path / log).read_text().splitlines()]
+
+    async with launching(tmp_path, merges=True) as launcher, asyncio.timeout(240):
+        first = await start("learner", 31, int(number), **launcher.variables)
+        await launcher.reported(31)
+        await first.communicate(b"\n")
+        assert (first.returncode, rows("learner")[-1].get("step")) == (-number, 31)
+        assert (tmp_path / "checkpoints/a.safetensors").exists() == (number == signal.SIGTERM)
+        for process in (await start("learner", **launcher.variables), await start("plain")):
+            await process.communicate()
+    assert_same(rows("learner"), rows("plain"), but=["weights"])
