@@ -36,7 +36,7 @@ from learner_client.train.evaluate import evaluate
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
-from synchronizer_server.merge.cgad import merges_between
+from synchronizer_server.fragments.merger import merges_between
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 

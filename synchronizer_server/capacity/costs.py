@@ -1,8 +1,8 @@
 """Unit costs of holding and merging a model, per parameter.
 
 The capacity check, ``diloco doctor`` and ``diloco plan`` all use them. Sizes follow from the data
-formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and `OUTER_NS`
-from `make bench-outer`. A test compares everything with their recorded results.
+formats. `PROCESS_BYTES`, `SPARE_BYTES` and `CPU_NS` come from `make bench-cost`, and each outer
+optimizer states its own. A test compares everything with their recorded results.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.merger import log_codec
@@ -28,13 +29,10 @@ MEASURED_LEARNERS: Final = 2
 CPU_NS: Final = {"bf16": 28.4, "int4": 15.6}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
-OUTER_NS: Final = {"isoloco": 17.0, "cgad": 4.5}
-"""CPU time that an outer optimizer takes beyond Nesterov, with the default ``outer_tile``."""
-
 
 def state_bytes(run: RunSettings) -> int:
     """Returns the size of the published copy, the residual and the outer optimizer's moments."""
-    return FP32_BYTES * (4 if run.outer_optimizer == "cgad" else 3)
+    return FP32_BYTES * (3 + len(OuterOptimizer.named(run.outer_optimizer).extra_state))
 
 
 def wire_bytes(codec: str) -> float:
@@ -56,8 +54,8 @@ def memory_bytes(run: RunSettings) -> float:
     unpacked = get_codec(codec_in_force(run.codec_up)).format
     pushes = run.num_learners * unpacked.num_bytes(SLAB) / SLAB
     of_round = (pushes + entry_bytes(run) + state_bytes(run) + update) / run.num_fragments
-    has_dense_gradient = run.outer_optimizer not in ("nesterov", "sgd")
-    of_round += has_dense_gradient * FP32_BYTES / run.num_fragments
+    work_vectors = OuterOptimizer.named(run.outer_optimizer).work_vectors
+    of_round += work_vectors * FP32_BYTES / run.num_fragments
     return state_bytes(run) + retained + run.overlap * of_round + SPARE_BYTES
 
 
@@ -85,14 +83,15 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """Returns the leading replica's CPU time for a full sync.
 
     It lies on the line through the two measurements, as a function of the bytes that are moved.
-    `OUTER_NS` comes on top.
+    The outer optimizer's own time comes on top.
     """
     (x0, y0), (x1, y1) = (
         (_moved_bytes(RunSettings(num_learners=MEASURED_LEARNERS, codec_up=x, codec_down=x)), ns)
         for x, ns in CPU_NS.items()
     )
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
-    return y0 + (y1 - y0) / (x1 - x0) * (moved - x0) + OUTER_NS.get(run.outer_optimizer, 0.0)
+    outer_ns = OuterOptimizer.named(run.outer_optimizer).cpu_ns
+    return y0 + (y1 - y0) / (x1 - x0) * (moved - x0) + outer_ns
 
 
 def _moved_bytes(run: RunSettings) -> float:

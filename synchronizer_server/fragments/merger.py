@@ -14,19 +14,18 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload, codec_in_force, get_codec
 from decoupled_diloco.kernels import Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Layout, Role, Share
-from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
+from decoupled_diloco.outer import FragmentState, OuterOptimizer, OuterSettings, OuterStep, Push
+from decoupled_diloco.outer.measuring import Measuring, locally, measured
+from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.cgad import RoundGate, merges_between
-from synchronizer_server.merge.heloco import correcting
-from synchronizer_server.merge.isoloco import Tiling
-from synchronizer_server.merge.measuring import Measuring, locally
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
 
@@ -82,6 +81,14 @@ def difference(published: Floats, older: Floats) -> Floats:
     return Sum(published, Term(older, -1.0)).dense()
 
 
+def merges_between(earlier_step: int, global_step: int, num_fragments: int) -> int:
+    """Counts the merges of the fragment of round ``global_step`` since an earlier global step.
+
+    With the step of a push's base, that is the age of the push.
+    """
+    return max(global_step - earlier_step - 1, 0) // num_fragments
+
+
 def _cleared(gradient: Floats | Sum, spans: list[slice]) -> Floats:
     """Zeroes frozen pieces, in which error feedback and rebasing may have left values."""
     cleared = gradient.dense() if isinstance(gradient, Sum) else gradient.copy()
@@ -110,9 +117,9 @@ class Merger:
         self._term = term
         self._outer = OuterSettings.of(settings)
         self._units: dict[tuple[int, Granularity], Units] = {}
-        self._sums: dict[int, Accumulator] = {}
-        self._tilings: dict[int, Tiling] = {}
-        self._gates: dict[int, RoundGate] = {}
+        self._optimizers: dict[int, OuterOptimizer] = {}
+        self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
+        self._pushes: dict[int, list[tuple[float, int]]] = {}
 
     def decode(self, codec: str, payload: Payload, fragment: int) -> tuple[Staged, float]:
         """Validates an outer gradient. Changes no state.
@@ -179,8 +186,8 @@ class Merger:
             weight: its weight.
             shift: ``published - base``, if its base is not the newest published copy. That is the
                 newest update where the base is one version old, and otherwise their `difference`.
-            momentum: the fragment's momentum, fp32 [n]; only HeLoCo needs it.
-            age: see `age_of`; only CGAD needs it.
+            momentum: the fragment's momentum, fp32 [n], for `OuterOptimizer.push`; zero by default.
+            age: see `age_of`.
         """
         locally(
             self.adding(
@@ -203,25 +210,27 @@ class Merger:
         units, method = self._merging(fragment)
         if shift is not None:
             staged = Staged(Sum(staged.vector, shift).dense())
-        if self._outer.heloco:
-            assert momentum is not None, "HeLoCo needs it"
-            pieces, mu = self._units_of(fragment, Granularity.TENSOR), self._outer.momentum
-            staged = Staged((yield from correcting(staged.vector, momentum, pieces, mu)))
-        if staged.norms is None and method is MergeMethod.RDA:
-            staged = Staged(staged.vector, (yield Sum(staged.vector, units=units)))
-        if self._settings.outer_optimizer == "cgad":
-            weight = self._gates.setdefault(global_step, RoundGate()).add(weight, age)
+        optimizer, vector = self._optimizer(fragment), staged.vector
+        momentum = memory.zeros(len(vector), np.float32) if momentum is None else momentum.view()
+        momentum.flags.writeable = False
+        push = yield from measured(optimizer.push(Push(vector, weight, age), momentum))
+        norms = staged.norms if push.vector is vector else None
+        if norms is None and method is MergeMethod.RDA:
+            norms = yield Sum(push.vector, units=units)
+        self._pushes.setdefault(global_step, []).append((weight, age))
         if global_step not in self._sums:
-            self._sums[global_step] = Accumulator(units, method)
-        self._sums[global_step].add(staged.vector, weight, staged.norms)
+            self._sums[global_step] = optimizer, Accumulator(units, method)
+        self._sums[global_step][1].add(push.vector, push.weight, norms)
 
     def take_sum(self, global_step: int, damping: float = 1.0) -> Sum:
-        """Removes the sum of a round, and returns its merged outer gradient times ``damping``."""
+        """Removes the sum of a round, damps it, and returns `OuterOptimizer.merged` of that."""
         return locally(self.taking_sum(global_step, damping))
 
     def taking_sum(self, global_step: int, damping: float) -> Measuring[Sum]:
         """Computes `take_sum`."""
-        return (yield from self._sums.pop(global_step).summing(damping))
+        optimizer, total = self._sums.pop(global_step)
+        gradient = yield from total.summing(damping)
+        return (yield from measured(optimizer.merged(gradient)))
 
     def merge(
         self,
@@ -245,15 +254,13 @@ class Merger:
             state: the state of that version.
             chosen: the codec of the update if the setting is ``auto``.
             compress: see `Codec.pack`.
-            gradient: the merged outer gradient; by default `take_sum`. IsoLoCo flattens it first.
+            gradient: the merged outer gradient; by default `take_sum`.
             frozen: indices of the pieces that keep their values, and lose momentum and residual.
             on_gradient: receives the log entry before the step, without the digest of its result.
         """
         logged = log_codec(self._settings.codec_up)
         down = get_codec(codec_in_force(self._settings.codec_down, chosen))
         gradient = self.take_sum(global_step) if gradient is None else gradient
-        if self._settings.outer_optimizer == "isoloco":
-            gradient = self._tiling(fragment).flattened(gradient)
         if spans := self._spans(fragment, frozen):
             gradient = _cleared(gradient, spans)
         step = OuterStep(
@@ -261,7 +268,7 @@ class Merger:
             gradient_codec=logged,
             optimizer=self._outer,
             update_codec=down,
-            adam=self._take_adam(global_step),
+            rule=self._take_rule(global_step, fragment),
         )
         unknown = Version(self._term, global_step, bytes(DIGEST_BYTES))
         checksum = checksum_of([step.gradient])
@@ -314,18 +321,21 @@ class Merger:
             self._units[fragment, granularity] = units.within(*self._bounds(fragment))
         return self._units[fragment, granularity]
 
-    def _take_adam(self, global_step: int) -> GatedAdam | None:
-        if self._settings.outer_optimizer != "cgad":
+    def _optimizer(self, fragment: int) -> OuterOptimizer:
+        if fragment not in self._optimizers:
+            run, pieces = self._settings, self._layout.fragments[fragment].pieces
+            make = OuterOptimizer.named(run.outer_optimizer)
+            self._optimizers[fragment] = make(run, pieces, *self._bounds(fragment))
+        return self._optimizers[fragment]
+
+    def _take_rule(self, global_step: int, fragment: int) -> Rule | None:
+        optimizer, pushes = self._optimizer(fragment), self._pushes.pop(global_step, [])
+        if not optimizer.has_step():
             return None
         count = 1 + merges_between(0, global_step, self._layout.num_fragments)
-        gate = self._gates.pop(global_step, RoundGate()).mean
-        return GatedAdam.at(count, self._outer.momentum, gate)
-
-    def _tiling(self, fragment: int) -> Tiling:
-        if fragment not in self._tilings:
-            pieces, side = self._layout.fragments[fragment].pieces, self._settings.outer_tile
-            self._tilings[fragment] = Tiling(pieces, side, *self._bounds(fragment))
-        return self._tilings[fragment]
+        # A standby reads them as Python's floats, and NumPy's own would round differently.
+        numbers = {name: float(x) for name, x in optimizer.numbers(count, pushes).items()}
+        return Rule(optimizer=self._settings.outer_optimizer, numbers=numbers)
 
     def _bounds(self, fragment: int) -> tuple[int, int]:
         if self._share is None:

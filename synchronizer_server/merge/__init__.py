@@ -1,6 +1,5 @@
 """The mathematics of the merge, without I/O.
 
-``validate`` checks one contribution, ``heloco`` may correct it, and ``cgad`` may weigh it by age.
-``accumulate`` merges contributions into one outer gradient, which ``isoloco`` may flatten. The
-outer step is in `decoupled_diloco.outer`.
+``validate`` checks one contribution, and ``accumulate`` merges contributions into one outer
+gradient. The outer optimizers and their step are in `decoupled_diloco.outer`.
 """

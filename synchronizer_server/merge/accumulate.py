@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 
 from decoupled_diloco.kernels import Doubles, Sum, Term, Units, Vector
-from synchronizer_server.merge.measuring import Measuring, locally
+from decoupled_diloco.outer.measuring import Measuring, locally
 
 MIN_DIRECTION: Final = 1e-6
 """Mean direction below which contributors cancel and are averaged instead."""

@@ -11,7 +11,6 @@ from typing import NamedTuple, TypeVar
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.outer.state import SECOND_MOMENT
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId
@@ -143,9 +142,7 @@ class Shipper:
         if state is None:  # it has been merged again since the shipment began
             state = await self._read(fragment, partial(shipment.cut.state, fragment))
         vectors, is_fresh = state.all_named(), plan.names != TENSOR_NAMES
-        names = list(plan.names)
-        if SECOND_MOMENT in vectors:
-            names.insert(-1, SECOND_MOMENT)
+        names = [*plan.names[:-1], *state.extra, plan.names[-1]]
         return [
             partial(encode_tensor, fragment, name, vectors[name], self._protocol, is_fresh=is_fresh)
             for name in names

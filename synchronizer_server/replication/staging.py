@@ -13,7 +13,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.outer.state import SECOND_MOMENT
+from decoupled_diloco.outer.state import are_extra_names
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
@@ -147,7 +148,7 @@ class RecordStager:
                 Reason.UNKNOWN_FRAGMENT,
                 f"a tensor of fragment {fragment}; there are {self._layout.num_fragments}",
             )
-        if message.name not in (due := self._due_names(fragment)):
+        if message.name not in (due := self._due_names(fragment, message.name)):
             raise malformed(
                 f"tensor {message.name[:40]!r} of fragment {fragment}; expected "
                 f"{' or '.join(map(repr, due)) or None}"
@@ -163,13 +164,14 @@ class RecordStager:
         self._stager = Stager(encoding.payload_bytes, encoding.digest, most)
         self._header = message
 
-    def _due_names(self, fragment: int) -> tuple[str, ...]:
-        """Returns the tensors of a fragment that may come next."""
+    def _due_names(self, fragment: int, name: str) -> tuple[str, ...]:
+        """Returns the tensors of a fragment that may come next, with ``name`` if it is extra."""
         if self._current is not None:
             if fragment != self._current:
                 return ()
-            if self._is_compact and len(self._vectors) == 2:
-                return TENSOR_NAMES[2], SECOND_MOMENT
+            names = [*self._vectors, name]
+            if self._is_compact and names[2:] and are_extra_names(names[2:]):
+                return (name,)
             return (TENSOR_NAMES[min(len(self._vectors), 2)] if self._vectors else GRADIENT,)
         if fragment <= max(self._fragments, default=-1):
             return ()
@@ -202,7 +204,7 @@ class RecordStager:
         assert self._header is not None, "complete"
         header, payload = self._header, self._stager.finish()
         self._header = self._stager = None
-        self._num_due -= header.name != SECOND_MOMENT
+        self._num_due -= header.name in (*TENSOR_NAMES, GRADIENT)
         if header.name == GRADIENT:
             self._apply(header, payload)
         else:
@@ -214,6 +216,8 @@ class RecordStager:
         fragment, entry = header.fragment, _entry_of(header, payload)
         try:
             state = entry.apply(self._states.get(fragment, entry.base))
+        except MissingOptimizerError:
+            raise
         except (ValueError, DilocoError) as error:
             self._states.distrust(fragment)
             why = error.message if isinstance(error, DilocoError) else str(error)
@@ -237,11 +241,7 @@ class RecordStager:
         if header.is_fresh:
             state = FragmentState.seeded(vector)
         elif header.name == TENSOR_NAMES[-1]:
-            second = self._vectors.pop(SECOND_MOMENT, None)
-            published, residual, momentum = self._vectors.values()
-            state = FragmentState(
-                published=published, residual=residual, momentum=momentum, second_moment=second
-            )
+            state = FragmentState.from_named(self._vectors)
         else:
             return
         version = self._record.versions[fragment]

@@ -18,6 +18,7 @@ import numpy as np
 
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
+from decoupled_diloco.outer.measuring import Measuring
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position
@@ -29,7 +30,6 @@ from synchronizer_server.fragments.arrivals import Arrival, Arrivals
 from synchronizer_server.fragments.merger import Merged, Merger, Staged
 from synchronizer_server.fragments.staging import check_encoding
 from synchronizer_server.fragments.updates import FULL_CODEC
-from synchronizer_server.merge.measuring import Measuring
 from synchronizer_server.rpc.stripes import StripedPushes
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.ranges import Ranges

@@ -17,6 +17,7 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.channel import MAX_LISTING_MESSAGE_BYTES
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
@@ -285,6 +286,8 @@ class Session:
             try:
                 settings = _settings_from(run.settings_json)
                 layout = layout_from(_description_from(description), settings)
+            except MissingOptimizerError:
+                raise
             except (ValueError, TypeError, AttributeError) as error:
                 raise malformed(f"the description of the run cannot be read: {error}") from None
             shard.store.open_run(settings.run_id, layout.fingerprint)

@@ -13,6 +13,7 @@ import grpc.aio
 from decoupled_diloco.codecs import Payload, Stager, iter_chunks
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share
+from decoupled_diloco.outer.state import MAX_EXTRA
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.wire import malformed
@@ -23,8 +24,8 @@ from decoupled_diloco.v1 import shard_pb2 as pb
 T = TypeVar("T")
 Message = TypeVar("Message", pb.ReadResponse, pb.WriteRequest)
 
-_MAX_BYTES_PER_ELEMENT: Final = 16
-"""A state with CGAD's second moment."""
+_MAX_BYTES_PER_ELEMENT: Final = 4 * (3 + MAX_EXTRA)
+"""The largest state of any outer optimizer."""
 _MAX_HEADER_BYTES: Final = 1 << 13
 
 

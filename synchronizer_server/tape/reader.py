@@ -10,6 +10,7 @@ from pathlib import Path
 
 from decoupled_diloco.config.fields import check_native, settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeRecord, TapeTerm
 from synchronizer_server.tape.frames import SUFFIX, read_file
@@ -116,6 +117,8 @@ def settings_in(term: TapeTerm) -> RunSettings:
             if not (setting.kind is float and type(values[setting.name]) is float):
                 check_native(setting, values[setting.name], setting.name)
         return RunSettings(**{x.name: values[x.name] for x in known})
+    except MissingOptimizerError:
+        raise
     except (ValueError, TypeError, RecursionError, UsageError) as error:
         raise DilocoError(
             Reason.TAPE_CORRUPT,

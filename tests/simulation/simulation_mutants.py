@@ -189,7 +189,7 @@ UNSHARDED_MUTANTS = (
            "states.put(fragment, version, FragmentState(**{**loaded[fragment].named(), "
            "'residual': 0 * loaded[fragment].residual}))"),
     Mutant("the_momentum_of_a_standby_is_forgotten", f"{SERVER}.replication.staging",
-           "residual=residual, momentum=momentum,", "residual=residual, momentum=0 * momentum,"),
+           "from_named(self._vectors)", "from_named(self._vectors | {'momentum': 0 * vector})"),
     Mutant("the_base_is_corrected_twice", MERGER,
            "Sum(staged.vector, shift)", "Sum(staged.vector, shift, shift)"),
     Mutant("the_base_is_not_corrected", MERGER, "Sum(staged.vector, shift)", "Sum(staged.vector)"),

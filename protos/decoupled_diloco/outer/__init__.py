@@ -1,7 +1,20 @@
-"""A fragment's state and the outer step, which leaders, standbys and exports all compute."""
+"""A fragment's state, the outer step and the outer optimizers.
 
-from decoupled_diloco.outer.adam import GatedAdam
+Leaders, standbys and exports all compute the step.
+"""
+
+from decoupled_diloco.outer.optimizer import Moments, OuterOptimizer, OuterSettings, Push
+from decoupled_diloco.outer.optimizers.cgad import GatedAdam
 from decoupled_diloco.outer.state import FragmentState, ShardedState
-from decoupled_diloco.outer.step import OuterSettings, OuterStep
+from decoupled_diloco.outer.step import OuterStep
 
-__all__ = ["FragmentState", "GatedAdam", "OuterSettings", "OuterStep", "ShardedState"]
+__all__ = [
+    "FragmentState",
+    "GatedAdam",
+    "Moments",
+    "OuterOptimizer",
+    "OuterSettings",
+    "OuterStep",
+    "Push",
+    "ShardedState",
+]

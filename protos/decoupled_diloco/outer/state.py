@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Self
 
@@ -18,7 +18,16 @@ from decoupled_diloco.values.versions import (
     slab_digests,
 )
 
-SECOND_MOMENT: Final = "second_moment"
+MAX_EXTRA: Final = 5
+"""The most vectors that an outer optimizer may keep beside the momentum."""
+
+_TAKEN: Final = frozenset({"published", "residual", "momentum", "gradient", "__metadata__"})
+
+
+def are_extra_names(names: Collection[str]) -> bool:
+    """Whether files and messages can hold such vectors beside the three of every state."""
+    is_new = len(set(names) - _TAKEN) == len(names) <= MAX_EXTRA
+    return is_new and not isinstance(names, str) and all(x.isidentifier() for x in names)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -32,7 +41,7 @@ class FragmentState:
         published: published copy, fp32 [n]: what every learner that follows holds, bit for bit.
         residual: exact parameters minus published copy, fp32 [n]: what the codec still owes.
         momentum: buffer of the outer optimizer, fp32 [n].
-        second_moment: CGAD's second buffer, fp32 [n]; None unless CGAD took the last step.
+        extra: the further vectors of the optimizer that took the last step, fp32 [n], by name.
         is_fresh: whether residual and momentum are known to be zero, and need not be stored.
         digests: the digests of the published copy that have been computed so far.
         slabs: the digests of its slabs, once they have been computed.
@@ -41,7 +50,7 @@ class FragmentState:
     published: Floats
     residual: Floats
     momentum: Floats
-    second_moment: Floats | None = None
+    extra: dict[str, Floats] = field(default_factory=dict)
     is_fresh: bool = False
     digests: dict[DigestKind, bytes] = field(default_factory=dict)
     slabs: list[bytes] = field(default_factory=list, init=False)
@@ -60,21 +69,40 @@ class FragmentState:
 
     def put(self, start: int, part: FragmentState) -> None:
         """Copies the state of a range into an `empty` state."""
-        if part.second_moment is not None and self.second_moment is None:
-            object.__setattr__(self, SECOND_MOMENT, np.zeros_like(self.momentum))
+        for name in part.extra.keys() - self.extra.keys():
+            self.extra[name] = np.zeros_like(self.momentum)
         for name, vector in part.all_named().items():
-            getattr(self, name)[start : start + len(vector)] = vector
+            self.all_named()[name][start : start + len(vector)] = vector
 
-    def within(self, start: int, stop: int) -> FragmentState:
-        """Returns the state of a range, without a copy."""
-        published, residual, momentum = (x[start:stop] for x in self.named().values())
-        return FragmentState(
+    @classmethod
+    def from_named(cls, vectors: dict[str, Floats], *, is_fresh: bool = False) -> FragmentState:
+        """Undoes `all_named`. Raises KeyError if one of the three vectors is missing."""
+        extra = dict(vectors)
+        published, residual, momentum = map(extra.pop, ("published", "residual", "momentum"))
+        return cls(
             published=published,
             residual=residual,
             momentum=momentum,
-            second_moment=None if self.second_moment is None else self.second_moment[start:stop],
-            is_fresh=self.is_fresh,
+            extra=extra,
+            is_fresh=is_fresh,
         )
+
+    @property
+    def second_moment(self) -> Floats | None:
+        """The vector of that name in `extra`, if there is one."""
+        return self.extra.get("second_moment")
+
+    def within(self, start: int, stop: int) -> FragmentState:
+        """Returns the state of a range, without a copy."""
+        vectors = {name: x[start:stop] for name, x in self.all_named().items()}
+        return FragmentState.from_named(vectors, is_fresh=self.is_fresh)
+
+    def read_only(self) -> FragmentState:
+        """Returns a view that refuses writes."""
+        view = self.within(0, len(self.published))
+        for vector in view.all_named().values():
+            vector.flags.writeable = False
+        return view
 
     def stopped(self, before: FragmentState, spans: Sequence[slice]) -> FragmentState:
         """Returns this state with the published copy of ``before`` in ``spans``, and all else zero.
@@ -101,9 +129,8 @@ class FragmentState:
         return {"published": self.published, "residual": self.residual, "momentum": self.momentum}
 
     def all_named(self) -> dict[str, Floats]:
-        """Like `named`, with the second moment if there is one."""
-        extra = {} if self.second_moment is None else {SECOND_MOMENT: self.second_moment}
-        return self.named() | extra
+        """Like `named`, with the `extra` vectors."""
+        return self.named() | self.extra
 
     def essential(self) -> dict[str, Floats]:
         """Like `all_named`, but only the published copy if the state is fresh."""

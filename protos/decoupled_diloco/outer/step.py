@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload
-from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Coded, Floats, Format, Kind, Sum, backend, bytes_of
 from decoupled_diloco.kernels.formats import Digests
-from decoupled_diloco.outer.adam import GatedAdam
+from decoupled_diloco.outer.optimizer import OuterOptimizer, OuterSettings
 from decoupled_diloco.outer.state import FragmentState
-from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.outer_registry import BUILT_IN
 
 _STAGGER: Final = 160
 """Elements between the starts of a state's vectors, relative to their pages.
@@ -23,47 +24,43 @@ _STAGGER: Final = 160
 Vectors with equal offsets compete for the same cache sets, which makes the step a fifth slower.
 """
 
+_MAX_RULE_BYTES: Final = 2048
+"""Half of the line that describes a log entry."""
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OuterSettings:
-    """Settings of the outer optimizer; constant over a run.
 
-    Attributes:
-        learning_rate: outer learning rate, finite and above 0.
-        momentum: mu, in [0, 1); 0 is plain SGD.
-        nesterov: look-ahead form of the momentum; without effect at ``momentum`` 0.
-        heloco: contributions are `heloco.corrected`, and the look-ahead is by a moving average.
+@dataclass(frozen=True, kw_only=True)
+class Rule:
+    """Names the optimizer whose `OuterOptimizer.step` takes a round's step, and its numbers.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a value out of range.
+        ValueError: a log entry could not hold the numbers.
     """
 
-    learning_rate: float
-    momentum: float
-    nesterov: bool
-    heloco: bool = False
-
-    @classmethod
-    def of(cls, run: RunSettings) -> OuterSettings:
-        """The outer optimizer that the settings of a run name."""
-        return cls(
-            learning_rate=run.outer_learning_rate,
-            momentum=0.0 if run.outer_optimizer == "sgd" else run.outer_momentum,
-            nesterov=True,
-            heloco=run.outer_optimizer == "heloco",
-        )
+    optimizer: str
+    numbers: Mapping[str, float]
 
     def __post_init__(self) -> None:
-        if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"outer learning rate is {self.learning_rate}; give a finite number above 0",
-            )
-        if not 0 <= self.momentum < 1:
-            raise UsageError(
-                Reason.CONFIG_INVALID,
-                f"outer momentum is {self.momentum}; give a number from 0 to below 1",
-            )
+        is_short = len(json.dumps([self.optimizer, dict(self.numbers)])) <= _MAX_RULE_BYTES
+        if not (is_short and all(map(math.isfinite, self.numbers.values()))):
+            raise ValueError(f"outer optimizer {self.optimizer!r} must log a few finite numbers")
+
+    def facts(self) -> dict[str, object]:
+        """Returns its keys in the header of a log entry."""
+        key = OuterOptimizer.named(self.optimizer).released_log_key
+        numbers = dict(self.numbers)
+        return {key: numbers} if key else {"rule": self.optimizer, "numbers": numbers}
+
+    @classmethod
+    def parse(cls, facts: Mapping[str, Any]) -> Rule | None:
+        """Undoes `facts`, without loading a package. Raises KeyError, TypeError or ValueError."""
+        keys = {OuterOptimizer.named(name).released_log_key: name for name in BUILT_IN}
+        if "rule" in facts:
+            keys = {"numbers": facts["rule"]}
+        for key, name in keys.items():
+            if key is not None and key in facts:
+                numbers = {k: float(x) for k, x in dict(facts[key]).items()}
+                return cls(optimizer=str(name), numbers=numbers)
+        return None
 
 
 class Stepped(NamedTuple):
@@ -89,14 +86,19 @@ class OuterStep:
         gradient_codec: its codec.
         optimizer: learning rate, momentum and form.
         update_codec: the codec of the update. What it loses stays in the residual.
-        adam: with CGAD, it gives the direction of the step.
+        rule: gives the direction of the step, if the optimizer has a `OuterOptimizer.step`.
+        adam: the name of ``rule`` in earlier releases; only an argument.
     """
 
     gradient: Payload
     gradient_codec: Codec
     optimizer: OuterSettings
     update_codec: Codec
-    adam: GatedAdam | None = None
+    rule: Rule | None = None
+    adam: Rule | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "rule", self.rule or self.adam)
 
     def apply(self, state: FragmentState) -> Stepped:
         """Computes the state after this step. The result is the same on every machine.
@@ -113,9 +115,10 @@ class OuterStep:
 
         Raises:
             DilocoError: as `Codec.view`, if the gradient does not fit the fragment.
+            MissingOptimizerError: this process lacks the optimizer of the rule.
         """
-        if self.adam is not None:
-            return self._apply_adam(state, self.adam)
+        if self.rule is not None:
+            return self._apply_rule(state, self.rule)
         size, layout, optimizer = len(state.published), self.update_codec.format, self.optimizer
         gradient = self.gradient_codec.view(self.gradient, size).buffers
         mu = optimizer.momentum
@@ -136,12 +139,23 @@ class OuterStep:
         after.slabs.append(slabs)
         return Stepped(after, update.toreadonly(), is_taken=True)
 
-    def _apply_adam(self, state: FragmentState, adam: GatedAdam) -> Stepped:
-        """Takes a step of plain SGD along Adam's direction."""
-        gradient = self.gradient_codec.view(self.gradient, len(state.published))
-        if adam.gate == 0:
+    def _apply_rule(self, state: FragmentState, rule: Rule) -> Stepped:
+        """Takes a step of plain SGD along the direction that the optimizer gives."""
+        optimizer, size = OuterOptimizer.named(rule.optimizer), len(state.published)
+        gradient = self.gradient_codec.decode(self.gradient, size)
+        moments = optimizer.step(state.read_only(), gradient, self.optimizer, rule.numbers)
+        if moments is None:
             return self._skip(state)._replace(is_taken=True)
-        direction, momentum, second_moment = adam.advance(state, gradient, self.optimizer.momentum)
+        given = (moments.direction, moments.momentum, *moments.extra.values())
+        shapes = {np.shape(x) for x in given}
+        if set(moments.extra) != set(optimizer.extra_state) or shapes != {(size,)}:
+            raise ValueError(
+                f"the step of outer optimizer {rule.optimizer!r} must return vectors as long as "
+                f"the gradient, and the extra state {optimizer.extra_state}"
+            )
+        direction, momentum, *extra = (np.ascontiguousarray(x, np.float32) for x in given)
+        if not all(np.isfinite(Sum(x).norms()[0]) for x in (momentum, *extra)):
+            return self._skip(state)
         stepped = OuterStep(
             gradient=bytes_of(direction),
             gradient_codec=Codec(Format(Kind.FP32)),
@@ -150,7 +164,8 @@ class OuterStep:
         ).apply(state)
         if not stepped.is_taken:
             return stepped
-        after = replace(stepped.state, momentum=momentum, second_moment=second_moment)
+        named = dict(zip(moments.extra, extra, strict=True))
+        after = replace(stepped.state, momentum=momentum, extra=named)
         after.slabs.extend(stepped.state.slabs)
         return stepped._replace(state=after)
 

@@ -21,8 +21,10 @@ from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload, get_codec
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.kernels import bytes_of
-from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep
-from decoupled_diloco.outer.state import SECOND_MOMENT
+from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from decoupled_diloco.outer.state import are_extra_names
+from decoupled_diloco.outer.step import Rule
+from decoupled_diloco.outer_registry import BUILT_IN, MissingOptimizerError
 from decoupled_diloco.storage.store_format import LOG_FORMAT, seal, unseal
 from decoupled_diloco.values.versions import Version
 
@@ -89,14 +91,10 @@ def read_checkpoint(file: BufferedIOBase, num_bytes: int, checksum: str) -> Frag
         raise ValueError(f"it is not the safetensors file of a fragment ({error})") from error
     if set(vectors) == {"published"}:
         return FragmentState.seeded(vectors["published"])
-    if set(vectors) - {SECOND_MOMENT} != {"published", "residual", "momentum"}:
+    extra = vectors.keys() - {"published", "residual", "momentum"}
+    if len(vectors) - len(extra) != 3 or not are_extra_names(extra):
         raise ValueError(f"it holds the tensors {sorted(vectors)}")
-    state = FragmentState(
-        published=vectors["published"],
-        residual=vectors["residual"],
-        momentum=vectors["momentum"],
-        second_moment=vectors.get(SECOND_MOMENT),
-    )
+    state = FragmentState.from_named(vectors)
     if (problem := state.problem()) is not None:
         raise ValueError(problem)
     return state
@@ -149,8 +147,8 @@ class LogEntry:
             "gradient_bytes": len(step.gradient),
             "gradient_checksum": self.checksum,
         }
-        if step.adam is not None:
-            facts["adam"] = dataclasses.asdict(step.adam)
+        if step.rule is not None:
+            facts |= step.rule.facts()
         if len(step.gradient) >= MIN_DIRECT_BYTES:
             facts["padding"] = " " * (BLOCK_BYTES - len(seal({**facts, "padding": ""})))
         return seal(facts)
@@ -169,7 +167,7 @@ class LogEntry:
                 gradient_codec=get_codec(facts["gradient_codec"]),
                 optimizer=OuterSettings(**facts["optimizer"]),
                 update_codec=get_codec(facts["update_codec"]),
-                adam=GatedAdam(**facts["adam"]) if "adam" in facts else None,
+                rule=Rule.parse(facts),
             )
             base, result = _version_from(facts["base"]), _version_from(facts["result"])
             return cls(base=base, result=result, step=step, checksum=facts["gradient_checksum"])
@@ -177,14 +175,28 @@ class LogEntry:
             raise ValueError(f"it is not a log entry ({error})") from error
 
     def apply(self, state: FragmentState) -> FragmentState:
-        """Returns the state after this entry. Raises ``ValueError`` if that is not its result."""
+        """Returns the state after this entry.
+
+        Raises:
+            ValueError: that is not its result.
+            MissingOptimizerError: this process lacks its optimizer, and the entry may be intact.
+        """
         try:
             after = self.step.apply(state).state
+        except MissingOptimizerError:
+            raise
         except DilocoError as error:
             raise ValueError(error.message) from error
         if not after.is_version(self.result):
-            raise ValueError(f"its outer step does not produce version {self.result}")
+            raise self.mismatch()
         return after
+
+    def mismatch(self) -> ValueError:
+        """Returns the error for a step that does not give the entry's result."""
+        why = f"its outer step does not produce version {self.result}"
+        if (rule := self.step.rule) is not None and rule.optimizer not in BUILT_IN:
+            why += f", or the code of outer optimizer {rule.optimizer!r} differs from the writer's"
+        return ValueError(why)
 
 
 def read_entry(file: BufferedIOBase) -> LogEntry:

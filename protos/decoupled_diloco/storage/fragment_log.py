@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.storage import store_format
 from decoupled_diloco.storage.fragment_files import read_checkpoint, read_entry
 from decoupled_diloco.values.versions import Version
@@ -72,6 +73,8 @@ def reading(open_file: Opener, file: FileId) -> Iterator[BufferedIOBase]:
             yield opened
     except FileNotFoundError:
         raise UnusableFileError(file, None) from None
+    except MissingOptimizerError:
+        raise
     except ValueError as error:
         raise UnusableFileError(file, str(error)) from error
 

@@ -21,6 +21,7 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState, OuterStep
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.storage import fragment_files
 from decoupled_diloco.storage.store_format import SHARDED_FORMAT, SHARDS_FOLDER, seal, unseal
 from decoupled_diloco.values.versions import Version
@@ -108,6 +109,8 @@ def using(file: RangeFile) -> Iterator[None]:
         yield
     except FileNotFoundError:
         raise DilocoError(Reason.STORE_LOST, f"{file.name} is missing") from None
+    except MissingOptimizerError:
+        raise
     except (ValueError, KeyError, DilocoError) as error:
         if isinstance(error, DilocoError) and error.reason is Reason.STORE_TOO_NEW:
             raise
@@ -137,7 +140,7 @@ def apply_file(file: RangeFile, content: BufferedIOBase, before: Rebuilt | None)
         raise ValueError("it belongs to other versions")
     state, update, _ = entry.step.apply(before.state)
     if not state.is_version(entry.result):
-        raise ValueError(f"its outer step does not produce version {entry.result}")
+        raise entry.mismatch()
     return Rebuilt(file.position, state, base, entry.step, update)
 
 

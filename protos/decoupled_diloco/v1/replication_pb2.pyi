@@ -386,8 +386,8 @@ class ReplicateTensor(_message.Message):
     fragment: _builtins.int
     """Its fragment."""
     name: _builtins.str
-    """published, residual or momentum; or gradient for a log entry. With cgad, second_moment may
-    come before momentum. It does not count towards num_tensors.
+    """published, residual or momentum; or gradient for a log entry. The outer optimizer's extra
+    vectors may come before momentum. They do not count towards num_tensors.
     """
     entry_header: _builtins.bytes
     """With a gradient: the first line of the log entry, as the store writes it."""

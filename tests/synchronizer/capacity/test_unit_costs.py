@@ -8,6 +8,7 @@ from statistics import median
 
 import pytest
 
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.capacity import costs
 
@@ -36,7 +37,7 @@ def test_cpu_is_as_recorded(codec):
 def test_cpu_of_an_outer_optimizer_is_as_recorded(name, row):
     times = json.loads((RESULTS / "outer.json").read_text())["1024 columns"]
     measured = median(times[row]) - median(times["nesterov"])
-    assert costs.OUTER_NS[name] == pytest.approx(measured, rel=0.15), "update OUTER_NS"
+    assert OuterOptimizer.named(name).cpu_ns == pytest.approx(measured, rel=0.15), "update it"
 
 
 @pytest.mark.parametrize("codec", costs.CPU_NS)

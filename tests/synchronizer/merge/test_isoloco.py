@@ -6,10 +6,10 @@ import pytest
 from decoupled_diloco.kernels import backend, reference, use_threads
 from decoupled_diloco.layout import Piece, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer.optimizers.isoloco import Tiling, flatten
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, Staged
-from synchronizer_server.merge.isoloco import Tiling, flatten
 
 
 def pieces_of(*shapes):

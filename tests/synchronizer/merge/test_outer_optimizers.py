@@ -15,10 +15,11 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Units
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer.measuring import locally
+from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.settings import OUTER_OPTIMIZERS, RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
-from synchronizer_server.merge.heloco import corrected
 from synchronizer_server.replication.messages import run_message
 from tests.support.messages import raises
 from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
@@ -60,7 +61,7 @@ def plain_rda(vectors, weights):
 def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, size, history, mu):
     d, b = size * torch.tensor([c, (1 - c * c) ** 0.5]), torch.tensor([history, 0.0])
     before = torch.cat([d, b])
-    found = torch.from_numpy(corrected(d.numpy(), b.numpy(), Units([2]), mu)).double()
+    found = torch.from_numpy(locally(correcting(d.numpy(), b.numpy(), Units([2]), mu))).double()
     assert (found - plainly_corrected(d.double(), (1 - mu) * b.double())).norm() <= 1e-5 * size
     assert found.norm() <= size * (1 + 1e-5)
     assert found[0] >= d[0] - 1e-6 * size
@@ -105,7 +106,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
 
 
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
-    with raises(Reason.CONFIG_INVALID, "nesterov, sgd, heloco", kind=UsageError):
+    with raises(Reason.CONFIG_INVALID, "heloco", "nesterov", "sgd", kind=UsageError):
         RunSettings(outer_optimizer="adam")
 
 
