@@ -126,9 +126,9 @@ _CODECS: Final = {
 }
 
 
-def codec_names() -> tuple[str, ...]:
-    """Names of all codecs, sorted; blockwise ones with the default block size alone."""
-    return tuple(sorted(name for name in _CODECS if "/" not in name))
+def codec_names(*, all_blocks: bool = False) -> tuple[str, ...]:
+    """Names of all codecs, sorted; blockwise ones with the default block size, or with all."""
+    return tuple(sorted(name for name in _CODECS if all_blocks or "/" not in name))
 
 
 def get_codec(name: str) -> Codec:
