@@ -106,7 +106,7 @@ def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, m
 
 
 def test_an_unknown_optimizer_is_refused_with_those_that_there_are():
-    with raises(Reason.CONFIG_INVALID, "heloco", "nesterov", "sgd", kind=UsageError):
+    with raises(Reason.CONFIG_INVALID, "nesterov, sgd", kind=UsageError):
         RunSettings(outer_optimizer="adam")
 
 
