@@ -13,6 +13,7 @@ import sys
 import tomllib
 from pathlib import Path
 
+from decoupled_diloco.codecs import AUTO, codec_names
 from decoupled_diloco.config.fields import Setting, settings_of
 from diloco_fleet.local.settings import SECTIONS
 
@@ -115,7 +116,13 @@ def chart_files() -> dict[Path, str]:
         for x in settings:
             facts = {"default": x.default} | ({"choices": x.choices} if x.choices else {})
             lines.append(f"  {x.name}: {json.dumps(facts)}")
+    codecs = [
+        "# Made from the table of codecs by `make manifests`; a test compares.",
+        f"offered: {json.dumps([AUTO, *codec_names()])}",
+        f"accepted: {json.dumps([AUTO, *codec_names(all_blocks=True)])}",
+    ]
     return {
+        CHART / "files" / "codecs.yaml": "\n".join(codecs) + "\n",
         CHART / "values.schema.json": schema,
         CHART / "files" / "settings.yaml": "\n".join(lines) + "\n",
     }

@@ -13,6 +13,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role
 from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
+from decoupled_diloco.outer.measuring import locally
+from decoupled_diloco.outer.optimizers.cgad import gate_at
+from decoupled_diloco.outer.optimizers.heloco import correcting
+from decoupled_diloco.outer.optimizers.isoloco import Tiling
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -26,13 +30,10 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
-from synchronizer_server.fragments.merger import log_codec
+from synchronizer_server.fragments.merger import log_codec, merges_between
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
-from synchronizer_server.merge.cgad import RoundGate, gate_at, merges_between
-from synchronizer_server.merge.heloco import corrected
-from synchronizer_server.merge.isoloco import Tiling
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.store.logs import Cut
 
@@ -275,7 +276,7 @@ class Oracle:
             gradient_codec=codec,
             optimizer=OuterSettings.of(settings),
             update_codec=get_codec(settings.codec_down),
-            adam=self._adam(version.global_step, accepted),
+            rule=self._adam(version.global_step, accepted),
         )
         if cut.num_shards == 1:  # otherwise `ShardOracle` replays the shards' logs
             entries = cut.logs[fragment].entries
@@ -292,6 +293,7 @@ class Oracle:
     def _merge(
         self, fragment: int, before: FragmentState, accepted: list[_Accepted], damping: float
     ) -> Sum:
+        """Merges without the optimizers' classes, so that a fault in calling their hooks shows."""
         settings, spec = self._settings, self._layout.fragments[fragment]
         method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
         outer = OuterSettings.of(settings)
@@ -300,7 +302,7 @@ class Oracle:
             vector = push.vector
             if outer.heloco:
                 pieces = units_of(spec.pieces, Granularity.TENSOR)
-                vector = corrected(vector, before.momentum, pieces, outer.momentum)
+                vector = locally(correcting(vector, before.momentum, pieces, outer.momentum))
             gate = gate_at(push.age) if settings.outer_optimizer == "cgad" else 1.0
             total.add(vector, gate * push.weight)
         if settings.outer_optimizer == "isoloco":
@@ -311,10 +313,10 @@ class Oracle:
     def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
         if self._settings.outer_optimizer != "cgad":
             return None
-        gate, count = RoundGate(), -(-global_step // self._layout.num_fragments)
+        total, gated, count = 0.0, 0.0, -(-global_step // self._layout.num_fragments)
         for push in accepted:
-            gate.add(push.weight, push.age)
-        return GatedAdam.at(count, self._settings.outer_momentum, gate.mean)
+            total, gated = total + push.weight, gated + push.weight * gate_at(push.age)
+        return GatedAdam.at(count, self._settings.outer_momentum, gated / total if total else 1.0)
 
     # -- the leader's engine ---------------------------------------------------------------------
 

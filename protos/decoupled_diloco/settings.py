@@ -10,14 +10,9 @@ from typing import Final
 from decoupled_diloco.config.fields import Group, check_limits, choice, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
+from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
 
-OUTER_OPTIMIZERS: Final = ("nesterov", "sgd", "heloco", "isoloco", "cgad")
-OUTER_DEFAULTS: Final[Mapping[str, Mapping[str, float]]] = {
-    "isoloco": {"outer_learning_rate": 0.7},
-    "cgad": {"outer_learning_rate": 0.001, "outer_momentum": 0.9},
-}
-"""The defaults that an outer optimizer changes, where settings come from flags and files."""
-_MAX_CGAD_RATE: Final = 0.2
+OUTER_OPTIMIZERS: Final = BUILT_IN
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,7 +110,8 @@ class RunSettings:
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
         "gradients against the momentum; isoloco, which flattens the singular values of merged "
-        "matrices; or cgad, which is Adam with stale outer gradients scaled down",
+        "matrices; cgad, which is Adam with stale outer gradients scaled down; or one that an "
+        "installed package provides",
         Group.MERGING,
     )
     outer_learning_rate: float = setting(
@@ -269,18 +265,12 @@ class RunSettings:
 
     def __post_init__(self) -> None:
         check_limits(self)
-        _one_of("outer_optimizer", self.outer_optimizer, OUTER_OPTIMIZERS)
         if not self.run_id or any(c in self.run_id for c in "/\\{}: \t\n"):
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"run_id is {self.run_id!r}; give a name without spaces, slashes, colons or braces",
             )
-        if self.outer_optimizer == "cgad" and self.outer_learning_rate > _MAX_CGAD_RATE:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"outer_learning_rate is {self.outer_learning_rate}, and cgad moves every weight "
-                f"by about that much in each merge; give at most {_MAX_CGAD_RATE}, such as 0.001",
-            )
+        load_optimizer(self.outer_optimizer).check(self)
         if self.quorum > self.num_learners:
             raise quorum_above_learners(self.quorum, self.num_learners)
         if self.num_fragments <= self.overlap:
@@ -311,7 +301,7 @@ class RunSettings:
     @staticmethod
     def defaults_given(values: Mapping[str, object]) -> Mapping[str, object]:
         """Returns the defaults that depend on other settings; see `load_settings`."""
-        return OUTER_DEFAULTS.get(str(values["outer_optimizer"]), {})
+        return dict(load_optimizer(str(values["outer_optimizer"])).defaults)
 
     def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
         """Returns these settings with ``strategy`` in place of ``auto``.
@@ -336,8 +326,3 @@ def quorum_above_learners(quorum: int, num_learners: int) -> UsageError:
         f"quorum is {quorum} but only {num_learners} learners are planned: no "
         "round could ever be merged; lower the quorum or plan more learners",
     )
-
-
-def _one_of(name: str, value: str, allowed: tuple[str, ...]) -> None:
-    if value not in allowed:
-        raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value!r}; one of {', '.join(allowed)}")

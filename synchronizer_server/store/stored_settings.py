@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from decoupled_diloco.config.fields import newer_defaults
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
@@ -136,6 +137,8 @@ def _decode(data: bytes, path: Path) -> dict[str, Any]:
         kept: dict[str, Any] = newer_defaults(RunSettings) | dict(json.loads(data))
         values = {name: kept[name] for name in STORED}
         RunSettings(**values)
+    except MissingOptimizerError:
+        raise
     except (ValueError, KeyError, TypeError, UsageError) as error:
         raise DilocoError(
             Reason.STORE_CORRUPT,

@@ -6,10 +6,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.config.fields import check_limits, quantity, setting
 from decoupled_diloco.config.spellings import DAY_S, TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import SLAB
 
 COUNT: Final = {"k": 1e3, "m": 1e6, "M": 1e6, "B": 1e9, "T": 1e12}
 RATE: Final = {"kbit": 1e3, "Mbit": 1e6, "Gbit": 1e9, "Tbit": 1e12}
@@ -19,12 +21,7 @@ MOST_OF_LINK: Final = 0.9
 """The share of a link that a plan may use."""
 
 CODEC_BITS: Final = {
-    "fp32": 32.0,
-    "bf16": 16.0,
-    "int8": 8.125,
-    "int4": 4.125,
-    "e3m0": 4.125,
-    "int2": 2.125,
+    x: 8 * get_codec(x).planned_bytes(SLAB) / SLAB for x in codec_names() if "+" not in x
 }
 """Bits per parameter on the wire. Blockwise codecs include a 16-bit scale per block of 128.
 

@@ -99,9 +99,10 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- $codecs := .Files.Get "files/codecs.yaml" | fromYaml }}
 {{- range $name, $codec := pick $v.run "codec_up" "codec_down" }}
-{{- if not (regexMatch `^(|auto|(fp32|bf16|(int8|int4|e3m0)(/\d+)?)(\+zstd)?|int2(/\d+)?)$` ($codec | trim | lower)) }}
-{{- fail (printf "run.%s is %q; give auto, int2, or one of fp32, bf16, int8, int4 and e3m0, with or without +zstd" $name $codec) }}
+{{- if and (trim $codec) (not (has ($codec | trim | lower) $codecs.accepted)) }}
+{{- fail (printf "run.%s is %q; give one of %s" $name $codec (join ", " $codecs.offered)) }}
 {{- end }}
 {{- end }}
 {{- if and $v.redis.sentinel $v.redis.external.url }}
