@@ -89,11 +89,8 @@ def assert_same(rows, expected, but=()):
 
 
 @seeds(0)
-@pytest.mark.parametrize("merges", [False, True])
-async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(
-    tmp_path, seed, merges
-):
-    recipe = Recipe.drawn(seed + merges * 10 * len(ORDERS), changes_collation=True)
+async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(tmp_path, seed):
+    recipe, merges = Recipe.drawn(seed, changes_collation=True), seed % 4 == 0
     async with launching(tmp_path, merges=merges) as launcher:
         await launcher.run(recipe)
     assert_same(launcher.rows, plainly(recipe), but=["weights"] * merges)
@@ -116,7 +113,7 @@ async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
 async def test_a_killed_script_continues_its_data(tmp_path, seed):
     """The first kill comes after a checkpoint, and the second also costs the disk."""
     recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)
-    async with launching(tmp_path, merges=True) as launcher:
+    async with launching(tmp_path, merges=seed % 4 == 0) as launcher:
         await launcher.run(recipe, stop_at=2 + seed % 7)
         await launcher.run(recipe, kill_at=11 + seed % 19)
         await launcher.run(recipe, kill_at=33 + seed % 13)

@@ -95,7 +95,7 @@ class Plain:
 
 
 class Samples(data.Dataset):
-    """Gives each sample's number, its noise, and the signals that its process has blocked."""
+    """Gives each sample's number, its noise, and the signals that its worker has blocked."""
 
     def __init__(self, first, length=NUM_SAMPLES, *, is_noisy=False):
         self.first, self.length, self.is_noisy = first, length, is_noisy
@@ -105,7 +105,8 @@ class Samples(data.Dataset):
 
     def __getitem__(self, index):
         noise = torch.rand(()).item() + random.random() if self.is_noisy else 0.0
-        return self.first + index, noise, len(signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ()) if data.get_worker_info() else ()
+        return self.first + index, noise, len(blocked)
 
 
 class Stream(data.IterableDataset):
