@@ -137,7 +137,7 @@ class ClientSettings(PassedSettings, SecuritySettings):
         bounds=(0.0, 1e6),
     )
     check_batches: bool = setting(
-        True, "hook the model's inputs, so that the leader can warn of equal or replayed batches"
+        True, "sample the model's inputs, so that the leader can warn of equal or replayed batches"
     )
     merged_buffers: tuple[str, ...] = setting(
         (), "names or patterns of the model's buffers that are averaged over the learners"
