@@ -18,14 +18,11 @@ if is_island := "RANK" in os.environ:
     dist.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
-master = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
 with (Island if is_island else Learner)(model) as learner:
     while not (learner.finished or learner.draining):
-        master += 1e-4
-        with torch.no_grad():
-            for p, values in zip(model.parameters(), master.split([64, 8, 64, 8])):
-                p.copy_(values.view_as(p))
         learner.step(num_tokens=8)
+        if learner.local_step == 2:
+            model.append(torch.nn.Linear(8, 8))  # The fleet cannot merge it.
 """
 
 
@@ -41,15 +38,16 @@ def test_the_run_fails_without_a_restart(tmp_path, launcher):
     (tmp_path / "train.py").write_text(SCRIPT)
     diloco = [sys.executable, "-m", "diloco_fleet.cli", "run", "--name=a", "--learners=1"]
     done = subprocess.run(
-        [*diloco, "--pace=0.01", "--", sys.executable, *shlex.split(launcher), "train.py"],
+        [*diloco, "--", sys.executable, *shlex.split(launcher), "train.py"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         check=False,
         timeout=120,
     )
-    assert done.returncode == 64, done.stdout + done.stderr
-    assert "error: CONFIG_CONFLICT: learner-0: the training step undid" in done.stderr
+    assert done.returncode == 65, done.stdout + done.stderr
+    assert "error: LAYOUT_MISMATCH: learner-0: " in done.stderr
+    assert "2.weight" in done.stderr
     lines = (tmp_path / "runs/a/metrics/learner-0.jsonl").read_text().splitlines()
     kinds = [json.loads(line)["kind"] for line in lines]
     assert (kinds.count("start"), kinds.count("error")) == (1, 1)
