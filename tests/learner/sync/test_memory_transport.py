@@ -10,7 +10,7 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import abort, to_status
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client.transport import InMemoryTransport
+from tests.support.learner.memory_transport import InMemoryTransport
 
 JOIN = synchronizer_pb2.JoinRequest()
 WATCH = synchronizer_pb2.WatchRequest()

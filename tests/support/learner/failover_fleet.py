@@ -8,8 +8,8 @@ import random
 
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import Learner, Runtime
-from learner_client.transport import InMemoryTransport
 from tests.support.learner.learner_kit import NAME, make_model, make_settings
+from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.scripted.environment import run_in_virtual_time
 

@@ -7,7 +7,7 @@ from torch import nn
 
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, Runtime
-from learner_client.transport import InMemoryTransport
+from tests.support.learner.memory_transport import InMemoryTransport
 
 NAME = "learner-0"
 
