@@ -17,7 +17,6 @@ _SMALL: Final = 0.25
 """A distance below this share of the update's length counts as small."""
 _FEW_STEPS: Final = 3
 """An element that is this many steps from a value, or fewer, counts as being there."""
-_MIN_ROW: Final = 4
 _MAX_UNDONE: Final = 3
 _MIN_PROOFS: Final = 2
 _MAX_PAUSE_STEPS: Final = 64
@@ -149,7 +148,7 @@ def _were_remembered(samples: Tensor, earlier: Tensor) -> bool:
     reach = _FEW_STEPS * torch.maximum(step, step.square().mean().sqrt())
     is_free = torch.stack([old, old - old.min(), old - old.max()]).abs().amin(dim=0) > reach
     old, new, first, second = samples * is_free
-    rows = [dim for dim, size in enumerate(old.shape) if size >= _MIN_ROW]
+    rows = [dim for dim, size in enumerate(old.shape) if size > 1]
     rests = [_without(new - old, earlier * is_free), *(_without(old, new, dim) for dim in rows)]
     from_old, next_step = _lengths(first - old, second - first)
     return (
