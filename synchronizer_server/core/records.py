@@ -3,37 +3,28 @@
 A record fully describes the run after a round: the version vector, the contributors, and the
 counters, shards and data leases that a restart needs. It holds no tensors and no file names.
 
-The JSON form is strict: every key must be present, no other key is allowed, and types must match
-exactly. Records are validated as untrusted input when read.
+The JSON form follows the fields, so a change to them needs a new `RECORD_FORMAT`. It is strict:
+every key must be present, no other key is allowed, and types must match exactly. Records are
+validated as untrusted input when read.
 """
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from decoupled_diloco.values.frequent import frequent
-from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
-from synchronizer_server.core.data.records import (
-    DataRecord,
-    LeaseRecord,
-    check_data,
-    data_from,
-    data_to,
-    lease_from,
-    lease_to,
-)
+from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.data.records import DataRecord, LeaseRecord, check_data
 from synchronizer_server.core.strict_json import (
-    Reader,
     canonical_json,
     check_format,
     corrupt,
-    incarnation_from,
-    incarnation_to,
-    read_integer,
+    expect,
+    form_of,
     strict_json,
+    take,
 )
 
 RECORD_FORMAT: Final = 3
@@ -140,29 +131,7 @@ class RoundRecord:
 
     def to_dict(self) -> dict[str, object]:
         """Returns the record as JSON values (digests as hex)."""
-        return {
-            "format": RECORD_FORMAT,
-            "run_id": self.run_id,
-            "group": self.group,
-            "term": self.term,
-            "global_step": self.global_step,
-            "fragment": self.fragment,
-            "versions": [_version_to(version) for version in self.versions],
-            "contributions": [_contribution_to(item) for item in self.contributions],
-            "dropped": [{"learner_id": d.learner_id, "reason": d.reason} for d in self.dropped],
-            "incarnations": {k: incarnation_to(v) for k, v in self.incarnations.items()},
-            "shards": dict(self.shards),
-            "local_steps": dict(self.local_steps),
-            "quorum": self.quorum,
-            "leases": [lease_to(lease) for lease in self.leases],
-            "num_tokens_merged": self.num_tokens_merged,
-            "tokens_merged_by_learner": dict(self.tokens_merged_by_learner),
-            "layout_fingerprint": self.layout_fingerprint,
-            "data": data_to(self.data),
-            "tokens_processed_by_learner": dict(self.tokens_processed_by_learner),
-            "rolled_back": self.rolled_back,
-            "drains": [dataclasses.asdict(item) for item in self.drains],
-        }
+        return {"format": RECORD_FORMAT, **form_of(RoundRecord).write(self)}
 
     @classmethod
     def from_dict(cls, value: object) -> RoundRecord:
@@ -172,31 +141,9 @@ class RoundRecord:
             DilocoError: ``STORE_CORRUPT`` when a key is missing or unknown, a type or format is
                 wrong, or the parts contradict each other; ``STORE_TOO_NEW``.
         """
-        reader = Reader(value, "record")
-        check_format(reader.integer("format"), RECORD_FORMAT, "record.format")
-        record = cls(
-            run_id=reader.text("run_id"),
-            group=reader.integer("group"),
-            term=reader.integer("term"),
-            global_step=reader.integer("global_step"),
-            fragment=reader.optional_integer("fragment"),
-            versions=reader.sequence("versions", _version_from),
-            contributions=reader.sequence("contributions", _contribution_from),
-            dropped=reader.sequence("dropped", _drop_from),
-            incarnations=reader.mapping("incarnations", incarnation_from),
-            shards=reader.mapping("shards", read_integer),
-            local_steps=reader.mapping("local_steps", read_integer),
-            quorum=reader.integer("quorum"),
-            leases=reader.sequence("leases", lease_from),
-            num_tokens_merged=reader.integer("num_tokens_merged"),
-            tokens_merged_by_learner=reader.mapping("tokens_merged_by_learner", read_integer),
-            layout_fingerprint=reader.text("layout_fingerprint"),
-            data=reader.nested("data", data_from),
-            tokens_processed_by_learner=reader.mapping("tokens_processed_by_learner", read_integer),
-            rolled_back=reader.text("rolled_back"),
-            drains=reader.sequence("drains", _drain_from),
-        )
-        reader.done()
+        fields = dict(expect(value, dict, "an object", "record"))
+        check_format(take(fields, "format", form_of(int), "record"), RECORD_FORMAT, "record.format")
+        record: RoundRecord = form_of(RoundRecord).read(fields, "record")
         _check_consistent(record)
         return record
 
@@ -212,70 +159,6 @@ class RoundRecord:
             DilocoError: ``STORE_CORRUPT``, as ``from_dict``, or when it is not JSON at all.
         """
         return cls.from_dict(strict_json(text, "record"))
-
-
-def _version_to(version: Version) -> dict[str, object]:
-    return {
-        "term": version.term,
-        "global_step": version.global_step,
-        "digest": version.digest.hex(),
-    }
-
-
-def _version_from(value: object, where: str) -> Version:
-    reader = Reader(value, where)
-    term, step = reader.integer("term"), reader.integer("global_step")
-    digest = reader.text("digest")
-    reader.done()
-    # bytes.fromhex accepts white space and capitals, but a digest has only one spelling.
-    if len(digest) != 2 * DIGEST_BYTES or not set(digest) <= set("0123456789abcdef"):
-        raise corrupt(f"{where}.digest", f"expected {2 * DIGEST_BYTES} lower-case hex digits")
-    return Version(term, step, bytes.fromhex(digest))
-
-
-def _contribution_to(item: ContributionRecord) -> dict[str, object]:
-    return {
-        "learner_id": item.learner_id,
-        "incarnation": incarnation_to(item.incarnation),
-        "base": _version_to(item.base),
-        "local_step": item.local_step,
-        "num_tokens": item.num_tokens,
-        "num_steps": item.num_steps,
-        "weight": item.weight,
-    }
-
-
-def _contribution_from(value: object, where: str) -> ContributionRecord:
-    reader = Reader(value, where)
-    contribution = ContributionRecord(
-        learner_id=reader.text("learner_id"),
-        incarnation=reader.nested("incarnation", incarnation_from),
-        base=reader.nested("base", _version_from),
-        local_step=reader.integer("local_step"),
-        num_tokens=reader.integer("num_tokens"),
-        num_steps=reader.integer("num_steps"),
-        weight=reader.number("weight"),
-    )
-    reader.done()
-    return contribution
-
-
-def _drop_from(value: object, where: str) -> DropRecord:
-    reader = Reader(value, where)
-    drop = DropRecord(learner_id=reader.text("learner_id"), reason=reader.text("reason"))
-    reader.done()
-    return drop
-
-
-def _drain_from(value: object, where: str) -> DrainRecord:
-    reader = Reader(value, where)
-    drain = DrainRecord(
-        learner_id=reader.text("learner_id"),
-        reason=reader.text("reason"),
-        has_left=reader.truth("has_left"),
-    )
-    reader.done()
-    return drain
 
 
 def _check_consistent(record: RoundRecord) -> None:

@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
-from typing import Final, TypeVar
+import re
+from collections.abc import Callable, Mapping
+from functools import cache
+from types import UnionType
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.values.versions import Incarnation
+from decoupled_diloco.values.versions import DIGEST_BYTES
 
 _MAX_INTEGER: Final = 2**63 - 1
+_DIGEST: Final = re.compile(f"[0-9a-f]{{{2 * DIGEST_BYTES}}}")
 
-_T = TypeVar("_T")
+T = TypeVar("T")
 
 
 def canonical_json(value: object) -> str:
@@ -57,13 +61,13 @@ def corrupt(where: str, what: str) -> DilocoError:
     return DilocoError(Reason.STORE_CORRUPT, f"{where}: {what}", field=where)
 
 
-def check_format(found: object, known: int, where: str) -> None:
+def check_format(found: int, known: int, where: str) -> None:
     """Refuses a format version that this software does not read.
 
     Raises:
         DilocoError: ``STORE_TOO_NEW`` for a later format; ``STORE_CORRUPT`` for any other.
     """
-    if type(found) is int and found > known:
+    if found > known:
         raise DilocoError(
             Reason.STORE_TOO_NEW,
             f"{where} is {found}, and this version reads {known}: a newer version wrote it; start "
@@ -74,101 +78,127 @@ def check_format(found: object, known: int, where: str) -> None:
         raise corrupt(where, f"{found!r} is not the known format {known}")
 
 
-class Reader:
-    """Reads the keys of one JSON object, each exactly once.
-
-    Args:
-        value: the object.
-        where: its path, for error messages.
-
-    Raises:
-        DilocoError: ``STORE_CORRUPT`` from every method, naming the path.
-    """
-
-    def __init__(self, value: object, where: str) -> None:
-        if not isinstance(value, dict):
-            raise corrupt(where, f"expected an object, found {type(value).__name__}")
-        self._left: dict[str, object] = dict(value)
-        self._where = where
-
-    def _take(self, key: str) -> tuple[object, str]:
-        if key not in self._left:
-            raise corrupt(self._where, f"key {key!r} is missing")
-        return self._left.pop(key), f"{self._where}.{key}"
-
-    def integer(self, key: str) -> int:
-        """An integer from 0 to 2^63 - 1."""
-        return read_integer(*self._take(key))
-
-    def optional_integer(self, key: str) -> int | None:
-        """An integer from 0 to 2^63 - 1, or null."""
-        value, where = self._take(key)
-        return None if value is None else read_integer(value, where)
-
-    def number(self, key: str) -> float:
-        """A number, finite and at least 0."""
-        value, where = self._take(key)
-        if isinstance(value, bool) or not isinstance(value, int | float):
-            raise corrupt(where, f"expected a number, found {type(value).__name__}")
-        if not math.isfinite(value) or value < 0:
-            raise corrupt(where, f"{value} is not finite and at least 0")
-        return float(value)
-
-    def text(self, key: str) -> str:
-        """A string."""
-        value, where = self._take(key)
-        if not isinstance(value, str):
-            raise corrupt(where, f"expected text, found {type(value).__name__}")
-        return value
-
-    def truth(self, key: str) -> bool:
-        """True or false."""
-        value, where = self._take(key)
-        if not isinstance(value, bool):
-            raise corrupt(where, f"expected true or false, found {type(value).__name__}")
-        return value
-
-    def nested(self, key: str, read: Callable[[object, str], _T]) -> _T:
-        """A value parsed by ``read``."""
-        return read(*self._take(key))
-
-    def sequence(self, key: str, read: Callable[[object, str], _T]) -> tuple[_T, ...]:
-        """A list, each item read by ``read``."""
-        value, where = self._take(key)
-        if not isinstance(value, list):
-            raise corrupt(where, f"expected a list, found {type(value).__name__}")
-        return tuple(read(item, f"{where}[{index}]") for index, item in enumerate(value))
-
-    def mapping(self, key: str, read: Callable[[object, str], _T]) -> dict[str, _T]:
-        """An object with any keys, each value read by ``read``."""
-        value, where = self._take(key)
-        if not isinstance(value, dict):
-            raise corrupt(where, f"expected an object, found {type(value).__name__}")
-        return {name: read(item, f"{where}.{name}") for name, item in value.items()}
-
-    def done(self) -> None:
-        """Refuses any key that was not read."""
-        if self._left:
-            raise corrupt(self._where, f"unknown key {min(self._left)!r}")
-
-
-def read_integer(value: object, where: str) -> int:
-    """An integer from 0 to 2^63 - 1."""
-    if isinstance(value, bool) or not isinstance(value, int):
-        raise corrupt(where, f"expected an integer, found {type(value).__name__}")
-    if not 0 <= value <= _MAX_INTEGER:
-        raise corrupt(where, "integer out of range")
+def _unchanged(value: object) -> object:
     return value
 
 
-def incarnation_to(incarnation: Incarnation) -> dict[str, object]:
-    """An incarnation as JSON values."""
-    return {"term": incarnation.term, "number": incarnation.number}
+class JsonForm(NamedTuple):
+    """The conversions between the values of one type and JSON values.
+
+    Attributes:
+        read: takes a JSON value and its path, which a ``STORE_CORRUPT`` error names.
+        write: returns the JSON value.
+    """
+
+    read: Callable[[Any, str], Any]
+    write: Callable[[Any], Any] = _unchanged
 
 
-def incarnation_from(value: object, where: str) -> Incarnation:
-    """Reads what ``incarnation_to`` wrote."""
-    reader = Reader(value, where)
-    incarnation = Incarnation(reader.integer("term"), reader.integer("number"))
-    reader.done()
-    return incarnation
+@cache
+def form_of(kind: object) -> JsonForm:
+    """Derives the form of a type from its annotations.
+
+    A dataclass or a named tuple is an object with one key per field. A field is another of those, a
+    ``tuple[X, ...]``, a ``Mapping[str, X]``, an ``X | None``, or one of the `_SIMPLE` types.
+    """
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin is tuple:
+        return _list_of(form_of(arguments[0]))
+    if origin is Mapping:
+        return _mapping_of(form_of(arguments[1]))
+    if origin is UnionType:
+        return _optional(form_of(arguments[0]))
+    assert isinstance(kind, type), f"{kind} has no JSON form"
+    return _SIMPLE.get(kind) or _object_of(kind)
+
+
+def take(left: dict[str, object], key: str, form: JsonForm, where: str) -> Any:  # noqa: ANN401
+    """Removes a key from the object at ``where``, and reads its value."""
+    if key not in left:
+        raise corrupt(where, f"key {key!r} is missing")
+    return form.read(left.pop(key), f"{where}.{key}")
+
+
+def expect(value: object, kind: type[T], name: str, where: str) -> T:
+    """Returns a value that has exactly this type, which the error calls ``name``."""
+    if type(value) is not kind:
+        raise corrupt(where, f"expected {name}, found {type(value).__name__}")
+    return value
+
+
+def _object_of(kind: type) -> JsonForm:
+    forms = {key: form_of(hint) for key, hint in get_type_hints(kind).items()}
+    writers = [(key, form.write) for key, form in forms.items()]
+
+    def read(value: object, where: str) -> object:
+        left = dict(expect(value, dict, "an object", where))
+        fields = {key: take(left, key, form, where) for key, form in forms.items()}
+        if left:
+            raise corrupt(where, f"unknown key {min(left)!r}")
+        return kind(**fields)
+
+    def write(value: object) -> dict[str, object]:
+        plain = {}
+        for key, convert in writers:
+            field = getattr(value, key)
+            plain[key] = field if convert is _unchanged else convert(field)
+        return plain
+
+    return JsonForm(read, write)
+
+
+def _list_of(item: JsonForm) -> JsonForm:
+    def read(value: object, where: str) -> tuple[object, ...]:
+        items = enumerate(expect(value, list, "a list", where))
+        return tuple(item.read(x, f"{where}[{index}]") for index, x in items)
+
+    return JsonForm(read, lambda items: list(map(item.write, items)))
+
+
+def _mapping_of(item: JsonForm) -> JsonForm:
+    def read(value: object, where: str) -> dict[str, object]:
+        items = expect(value, dict, "an object", where).items()
+        return {key: item.read(x, f"{where}.{key}") for key, x in items}
+
+    def write(items: Mapping[str, object]) -> dict[str, object]:
+        return {key: item.write(x) for key, x in items.items()}
+
+    return JsonForm(read, dict if item.write is _unchanged else write)
+
+
+def _optional(form: JsonForm) -> JsonForm:
+    return JsonForm(
+        lambda value, where: None if value is None else form.read(value, where),
+        lambda value: None if value is None else form.write(value),
+    )
+
+
+def _read_integer(value: object, where: str) -> int:
+    number = expect(value, int, "an integer", where)
+    if not 0 <= number <= _MAX_INTEGER:
+        raise corrupt(where, "integer out of range")
+    return number
+
+
+def _read_number(value: object, where: str) -> float:
+    number = value if type(value) is int else expect(value, float, "a number", where)
+    if not math.isfinite(number) or number < 0:
+        raise corrupt(where, f"{number} is not finite and at least 0")
+    return float(number)
+
+
+def _read_digest(value: object, where: str) -> bytes:
+    digest = expect(value, str, "text", where)
+    # bytes.fromhex accepts white space and capitals, but a digest has only one spelling.
+    if not _DIGEST.fullmatch(digest):
+        raise corrupt(where, f"expected {2 * DIGEST_BYTES} lower-case hex digits")
+    return bytes.fromhex(digest)
+
+
+_SIMPLE: Final[dict[type, JsonForm]] = {
+    int: JsonForm(_read_integer),
+    float: JsonForm(_read_number),
+    bytes: JsonForm(_read_digest, bytes.hex),
+    str: JsonForm(lambda value, where: expect(value, str, "text", where)),
+    bool: JsonForm(lambda value, where: expect(value, bool, "true or false", where)),
+}

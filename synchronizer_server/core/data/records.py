@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.strict_json import Reader, corrupt, incarnation_from, incarnation_to
+from synchronizer_server.core.strict_json import corrupt
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -147,115 +147,20 @@ class DataTotals:
     returned: int
 
 
-def lease_to(lease: LeaseRecord) -> dict[str, object]:
-    """A lease as JSON values."""
-    return {
-        "learner_id": lease.learner_id,
-        "incarnation": incarnation_to(lease.incarnation),
-        "lease_id": lease.lease_id,
-        "epoch": lease.epoch,
-        "start": lease.start,
-        "stop": lease.stop,
-        "merged_to": lease.merged_to,
-    }
-
-
-def lease_from(value: object, where: str) -> LeaseRecord:
-    """Reads what ``lease_to`` wrote.
-
-    Raises:
-        DilocoError: ``STORE_CORRUPT``.
-    """
-    reader = Reader(value, where)
-    lease = LeaseRecord(
-        learner_id=reader.text("learner_id"),
-        incarnation=reader.nested("incarnation", incarnation_from),
-        lease_id=reader.integer("lease_id"),
-        epoch=reader.integer("epoch"),
-        start=reader.integer("start"),
-        stop=reader.integer("stop"),
-        merged_to=reader.integer("merged_to"),
-    )
-    reader.done()
-    if not lease.start <= lease.merged_to < lease.stop:
-        raise corrupt(where, "merged_to lies outside the range, or the range is merged")
-    return lease
-
-
-def data_to(data: DataRecord) -> dict[str, object]:
-    """The record as JSON values."""
-    return {
-        "length": data.length,
-        "epoch": data.epoch,
-        "position": data.position,
-        "next_lease_id": data.next_lease_id,
-        "num_merged": data.num_merged,
-        "num_returned": data.num_returned,
-        "returned": [{"epoch": x.epoch, "start": x.start, "stop": x.stop} for x in data.returned],
-        "lost": {k: incarnation_to(v) for k, v in data.lost.items()},
-        "went_back": None if data.went_back is None else _went_back_to(data.went_back),
-    }
-
-
-def data_from(value: object, where: str) -> DataRecord:
-    """Reads what ``data_to`` wrote.
-
-    Raises:
-        DilocoError: ``STORE_CORRUPT``.
-    """
-    reader = Reader(value, where)
-    data = DataRecord(
-        length=reader.integer("length"),
-        epoch=reader.integer("epoch"),
-        position=reader.integer("position"),
-        next_lease_id=reader.integer("next_lease_id"),
-        num_merged=reader.integer("num_merged"),
-        num_returned=reader.integer("num_returned"),
-        returned=reader.sequence("returned", _range_from),
-        lost=reader.mapping("lost", incarnation_from),
-        went_back=reader.nested("went_back", _went_back_from),
-    )
-    reader.done()
-    return data
-
-
-def _went_back_to(went_back: WentBack) -> dict[str, object]:
-    return {
-        "snapshot": went_back.snapshot,
-        "term": went_back.term,
-        "awaited": {k: incarnation_to(v) for k, v in went_back.awaited.items()},
-    }
-
-
-def _went_back_from(value: object, where: str) -> WentBack | None:
-    if value is None:
-        return None
-    reader = Reader(value, where)
-    found = WentBack(
-        snapshot=reader.text("snapshot"),
-        term=reader.integer("term"),
-        awaited=reader.mapping("awaited", incarnation_from),
-    )
-    reader.done()
-    return found
-
-
-def _range_from(value: object, where: str) -> DataRange:
-    reader = Reader(value, where)
-    found = DataRange(reader.integer("epoch"), reader.integer("start"), reader.integer("stop"))
-    reader.done()
-    if found.start >= found.stop:
-        raise corrupt(where, "the range is empty")
-    return found
-
-
-def check_data(data: DataRecord, leases: Iterable[LeaseRecord]) -> None:
+def check_data(data: DataRecord, leases: Sequence[LeaseRecord]) -> None:
     """Checks that every issued sample is merged, leased or free, and only one of these.
 
     Raises:
         DilocoError: ``STORE_CORRUPT``.
     """
+    for index, lease in enumerate(leases):
+        if not lease.start <= lease.merged_to < lease.stop:
+            why = "merged_to lies outside the range, or the range is merged"
+            raise corrupt(f"record.leases[{index}]", why)
     where = "record.data"
+    for index, returned in enumerate(data.returned):
+        if returned.start >= returned.stop:
+            raise corrupt(f"{where}.returned[{index}]", "the range is empty")
     if (data.length and data.position >= data.length) or (not data.length and data.epoch):
         raise corrupt(where, f"position {data.position} of epoch {data.epoch} is out of range")
     open_ranges = [DataRange(x.epoch, x.merged_to, x.stop) for x in leases]
