@@ -52,10 +52,6 @@ def builder() -> tuple[str, ...]:
     raise MissingProgram(f"kustomize {needed} or later is missing: {why}")
 
 
-def require_builder() -> None:
-    """Does nothing, because `build` skips a test."""
-
-
 @functools.cache
 def _text(folder: str) -> str:
     """The built manifests, as JSON."""
