@@ -118,11 +118,9 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
     assert leader is not None, "a quiet fleet has a leader"
     assert leader.engine is not None, "a leader has an engine"
     engine, tip = leader.engine, fleet.tip_of(leader)
-    lost = oracle.received_versions - {
-        fragment_version
-        for _, entry in oracle.lineages.ancestry(tip)
-        for fragment_version in enumerate(entry.record.versions)
-    }
+    lost = (
+        oracle.received_versions - oracle.discarded_versions - oracle.lineages.versions_up_to(tip)
+    )
     assert not lost or not oracle.is_strict, f"published and lost: {lost}"
     assert oracle.lineages.count_merged_steps(tip) > 0, "nothing was merged"
     versions = engine.updates.versions()

@@ -80,6 +80,10 @@ class Lineages:
             yield key, entry
             key = entry.parent
 
+    def versions_up_to(self, tip: Key | None) -> set[tuple[int, Version]]:
+        """Returns every (fragment, version) of a record and of those before it."""
+        return {x for _, entry in self.ancestry(tip) for x in enumerate(entry.record.versions)}
+
     def leads_to(self, key: Key, tip: Key | None) -> bool:
         """Returns whether a record is ``tip`` or one of its ancestors."""
         return any(key == other for other, _ in self.ancestry(tip))

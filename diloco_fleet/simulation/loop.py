@@ -50,14 +50,18 @@ class Handle:
 class Scheduler:
     """The virtual clock and the callbacks of all processes.
 
+    Args:
+        lateness_s: how long after its time the timer of a process fires.
+
     Attributes:
         now: virtual seconds since the start.
         loops: every event loop that was created, including those of dead processes.
         is_closed: True once `close` was called; no process starts any more.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, lateness_s: float = _TIMER_LATENESS_S) -> None:
         self.now = 0.0
+        self.lateness_s = lateness_s
         self.is_closed = False
         self.loops: list[ProcessLoop] = []
         self.ready: deque[Handle] = deque()
@@ -252,7 +256,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     ) -> Handle:
         """Schedules a callback for a virtual time."""
         handle = Handle(self, callback, args, context)
-        self.scheduler.add_timer(when + _TIMER_LATENESS_S, handle)
+        self.scheduler.add_timer(when + self.scheduler.lateness_s, handle)
         return handle
 
     def call_later(  # type: ignore[override]

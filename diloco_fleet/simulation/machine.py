@@ -81,7 +81,7 @@ class SimulatedRunner:
     ) -> None:
         self._loop = loop
         self._environment = environment
-        self._is_instant = is_instant
+        self._is_instant = is_instant or environment.is_instant
         self._jobs: deque[tuple[asyncio.Future[Any], Callable[[], object]]] = deque()
 
     def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:

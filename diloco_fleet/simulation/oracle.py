@@ -75,6 +75,7 @@ class Oracle:
         num_rounds_published: rounds published by all leaders.
         longest_gap_s: longest virtual time between two publications.
         received_versions: every (fragment, version) that a learner has held.
+        discarded_versions: those that the restore of a snapshot has discarded.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class Oracle:
         self.num_rounds_published = 0
         self.longest_gap_s = 0.0
         self.received_versions: set[tuple[int, Version]] = set()
+        self.discarded_versions: set[tuple[int, Version]] = set()
         self._settings = settings
         self._layout = layout
         self._lease_store = lease_store
@@ -195,6 +197,17 @@ class Oracle:
         assert len(states) == len(record.versions), f"{key} is loaded in part"
         self.lineages.check_states(record.versions, states)
         self._counts["restores"] += 1
+
+    def on_snapshot_restored(
+        self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]
+    ) -> None:
+        """Checks that a snapshot holds a persisted record, and discards the rounds after it."""
+        lineages, key = self.lineages, (record.term, record.global_step)
+        assert lineages.entries[key].record == record, f"snapshot {key} holds another record"
+        lineages.check_states(record.versions, states)
+        self.discarded_versions |= lineages.states.keys() - lineages.versions_up_to(key)
+        lineages.tips[store_id] = self._newest_published = key
+        self._counts["snapshots_restored"] += 1
 
     def on_installed(
         self, store_id: str, record: RoundRecord, states: Mapping[int, FragmentState]

@@ -162,6 +162,8 @@ class _Direction:
         self._packet_leaves_at = -1.0
 
     def _arrive(self, packet: list[_Frame]) -> None:
+        if packet is self._packet:  # Without latency, further frames may leave at the same time.
+            self._packet_leaves_at = -1.0
         if self._call.passes_packet():
             for frame in packet:
                 self._deliver(frame)

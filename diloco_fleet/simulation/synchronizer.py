@@ -14,6 +14,7 @@ from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2_grpc, replication_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.values.versions import Incarnation
 from diloco_fleet.simulation.environment import Environment, observe
@@ -33,6 +34,7 @@ from synchronizer_server.membership.memory_lease import MemoryLease
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
+from synchronizer_server.node.restore import LATEST, RestoreResult, restore_snapshot
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin, SwitchedSynchronizer
@@ -62,6 +64,7 @@ class SimulatedSynchronizer(Machine):
         shards: its shards.
         leadership: the election state of its latest run; unset without peers.
         exit_error: why it last exited by itself, which it may do only without peers.
+        stopping: set it to stop its latest run, as SIGTERM does.
     """
 
     store: _Store
@@ -71,6 +74,7 @@ class SimulatedSynchronizer(Machine):
     def __init__(self, environment: Environment, address: str, num_shards: int = 0) -> None:
         super().__init__(environment, address)
         self.exit_error: DilocoError | None = None
+        self.stopping = asyncio.Event()
         self._peers = [x for x in environment.addresses if x != address]
         self._node: Node | None = None
         self._num_disks = 0
@@ -125,9 +129,18 @@ class SimulatedSynchronizer(Machine):
     def start(self) -> None:
         """Starts a new run on the same store, unless the process is alive."""
         if not self.is_alive:
-            self._node = None
+            self._node, self.stopping = None, asyncio.Event()
             self.store.reopen()
         super().start()
+
+    def restore_snapshot(self, skip_data: str | None = None) -> RestoreResult:
+        """Restores the newest snapshot, in a run that ends before it serves anything."""
+        assert not self.is_alive, f"{self.name} is using its disk"
+        self.start()
+        try:
+            return restore_snapshot(self.store, LATEST, skip_data=skip_data)
+        finally:
+            self.kill()
 
     async def main(self) -> None:
         """Wires and runs a node, as `synchronizer_server.server.Server` does."""
@@ -152,7 +165,7 @@ class SimulatedSynchronizer(Machine):
             environment.rpc.servers[self.name] = server
 
         try:
-            await node.run(asyncio.Event(), listen)
+            await node.run(self.stopping, listen)
         except DilocoError as error:
             if self._peers:
                 raise
@@ -279,6 +292,8 @@ class _Store(MemoryStore):
         self._logs = Logs(self._files, self._begin_checkpoint, checkpoint_every, num_retained)
         self._checkpoints: list[Callable[[], None]] = []
         self._cuts_in_use: weakref.WeakSet[Cut] = weakref.WeakSet()
+        for name, (cut, buffers) in self._pinned.items():  # Snapshots keep their files.
+            self._pinned[name] = self._logs.hold(cut.record, cut.logs, cut.num_shards), buffers
 
     def load(self) -> tuple[RoundRecord, dict[int, FragmentState]] | None:
         def load() -> tuple[RoundRecord, dict[int, FragmentState]] | None:
@@ -293,6 +308,13 @@ class _Store(MemoryStore):
         cut = super().cut()
         self._cuts_in_use.add(cut)
         return cut
+
+    def restore_snapshot(
+        self, name: SnapshotName
+    ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
+        restored = super().restore_snapshot(name)
+        self._oracle.on_snapshot_restored(self._process.identity.store_id, *restored)
+        return restored
 
     def open_run(self, description: RunDescription) -> RunDescription:
         return self._process.access_disk(

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import Reason, UsageError
-from tests.support.scripted.environment import run_in_virtual_time, virtual_loop
+from tests.support.scripted.environment import run_in_virtual_time, settle
 from tests.support.scripted.schedule import (
     Advance,
     Join,
@@ -104,15 +104,16 @@ def test_rough_schedules_have_every_kind_of_action():
 
 def test_timers_fire_in_their_order_and_at_their_time_and_none_before_time_passes():
     async def main() -> list[tuple[str, float]]:
-        loop, seen = virtual_loop(), []
+        loop, seen = asyncio.get_running_loop(), []
         for name, delay in (("late", 3600.0), ("soon", 0.25), ("next", 1.0)):
             loop.call_later(delay, lambda name=name: seen.append((name, loop.time())))
-        await loop.settle()
+        await settle()
         assert seen == []
         assert loop.time() == 0.0
-        await loop.advance(1.0)
+        await asyncio.sleep(1.0)
+        await settle()
         assert [name for name, _ in seen] == ["soon", "next"]
-        await loop.advance(7200.0)
+        await asyncio.sleep(7200.0)
         return seen
 
     assert run_in_virtual_time(main()) == [("soon", 0.25), ("next", 1.0), ("late", 3600.0)]
@@ -129,7 +130,7 @@ def test_settling_waits_for_chains_of_work_of_any_length():
             done += 1
 
         tasks = [asyncio.create_task(chain()) for _ in range(3)]
-        await virtual_loop().settle()
+        await settle()
         assert all(task.done() for task in tasks)
         return done
 
@@ -140,21 +141,21 @@ def test_a_fleet_that_can_never_go_on_fails_instead_of_hanging():
     async def main() -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(RuntimeError, match="nothing can happen any more"):
+    with pytest.raises(RuntimeError, match="no timer is set"):
         run_in_virtual_time(main())
 
 
 def test_running_in_circles_fails_instead_of_hanging(monkeypatch):
-    monkeypatch.setattr("tests.support.scripted.environment._MAX_TURNS", 1000)
+    monkeypatch.setattr("diloco_fleet.simulation.loop._MAX_CALLBACKS", 1000)
 
     async def main() -> None:
-        loop = virtual_loop()
+        loop = asyncio.get_running_loop()
 
         def again() -> None:
             loop.call_soon(again)
 
         again()
-        await loop.settle()
+        await settle()
 
-    with pytest.raises(RuntimeError, match="something runs in circles"):
+    with pytest.raises(AssertionError, match="is spinning"):
         run_in_virtual_time(main())

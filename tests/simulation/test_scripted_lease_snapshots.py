@@ -12,7 +12,6 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.records import RoundData
 from diloco_fleet.report.data_ledger import compute_ledger
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.node.restore import LATEST, restore_snapshot
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec
@@ -220,7 +219,7 @@ def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path, skip_dat
             for action in (*TAKEN, *ticks(5), *KILL_ALL):
                 await fleet.apply(action)
             issued = {x.global_step: x.data.num_issued for x in fleet.store.records}
-            result = restore_snapshot(fleet.store, LATEST, skip_data=skip_data)
+            result = fleet.process.restore_snapshot(skip_data)
             at_cut = issued[result.manifest.name.global_step]
             first = max(issued.values()) if skip_data == "discarded" else at_cut + 200
             assert result.num_ahead == first - at_cut > 0

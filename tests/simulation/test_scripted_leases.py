@@ -17,7 +17,7 @@ from decoupled_diloco.settings import RunSettings
 from learner_client import ModuleParameters
 from learner_client.checkpoint.saved_state import saved_state_from
 from synchronizer_server.core.records import RoundRecord
-from tests.support.scripted.environment import Address, run_in_virtual_time
+from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, run_fleet, scripted_fleet
 from tests.support.scripted.learner import FleetSpec, ScriptedLearner
 from tests.support.scripted.schedule import (
@@ -210,12 +210,11 @@ def test_a_learner_that_was_cut_off_too_long_gives_its_work_up_and_takes_other_d
                 await fleet.apply(action)
             cut = fleet.learners[1]
             first = cut.learner.incarnation
-            address, cut.line._address = cut.line._address, Address()
-            await cut.line.drop()
+            await cut.line.cut()
             for action in ticks(int(TIMEOUT_S) + 2, 0, 1):
                 await fleet.apply(action)
             assert not is_published(cut), "it trained on"
-            cut.line._address = address
+            await cut.line.cut(0.0)
             before = cut.learner.data.status.num_leases
             while cut.learner.data.status.num_leases == before:
                 await fleet.apply(Advance(seconds=0.1))

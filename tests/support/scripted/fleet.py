@@ -1,32 +1,35 @@
-"""A whole fleet in one process, one event loop and virtual time, driven by a schedule.
+"""A whole fleet on the fault simulator, driven by a schedule instead of drawn faults.
 
-Synchronizer, learners, models and optimizer are the ones that ship; only what lies between them is
-replaced: the in-memory transport for the network, the inline runner for threads, the in-memory
-store and membership for disk and Redis, virtual time for the clock: schedule and seed decide all.
+Learners have real models and optimizers. Messages and jobs take no time, so schedule and seed
+decide all. The simulator's oracle checks every record, merge and publication.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
 from typing import Final
 
 import torch
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import layout_in
+from diloco_fleet.simulation.environment import Environment, observe
+from diloco_fleet.simulation.lease_store import LeaseStore
+from diloco_fleet.simulation.oracle import Oracle
+from diloco_fleet.simulation.rpc import Rpc
+from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
+from learner_client import ModuleParameters
 from learner_client.checkpoint.snapshots import SnapshotDirectory
+from learner_client.train.model import build_model
 from synchronizer_server.core import events as ev
-from synchronizer_server.node.restore import LATEST, choose, restore_snapshot
-from tests.support.scripted.environment import (
-    Address,
-    KeepingStore,
-    Line,
-    SynchronizerLife,
-    run_in_virtual_time,
-    virtual_loop,
-)
+from synchronizer_server.leader.engine import Engine
+from synchronizer_server.node.restore import LATEST, choose
+from tests.support.scripted.environment import InstantNetwork, run_in_virtual_time, settle
 from tests.support.scripted.learner import FleetSpec, ScriptedLearner
 from tests.support.scripted.schedule import (
     Action,
@@ -47,6 +50,37 @@ from tests.support.scripted.schedule import (
 
 _DRAIN_S: Final = 10.0
 _COME_BACK_S: Final = 60
+_POLL_S: Final = 0.01
+
+
+def _environment_of(spec: FleetSpec) -> Environment:
+    """The surroundings of a fleet with one synchronizer, in the running script's virtual time."""
+    settings, counts, rng = spec.settings, Counter(), random.Random(spec.seed)
+    network = InstantNetwork(asyncio.get_running_loop().scheduler, rng)
+    lease_store = LeaseStore(network, settings.lease_timeout_s / 2)
+    lease_store.start()
+    layout = layout_in(settings, ModuleParameters(build_model(spec.model, seed=0)).tensors)
+    oracle = Oracle(settings, layout, lease_store, counts)
+    oracle.has_standby = False
+    return Environment(
+        settings=settings,
+        layout=layout,
+        addresses=("127.0.0.1:50051",),
+        scheduler=network.scheduler,
+        rpc=Rpc(network),
+        lease_store=lease_store,
+        oracle=oracle,
+        rng=rng,
+        counts=counts,
+        is_instant=True,
+    )
+
+
+async def _until(is_done: Callable[[], bool]) -> None:
+    await settle()
+    while not is_done():  # A process cannot await the tasks of another.
+        await asyncio.sleep(_POLL_S)
+        await settle()
 
 
 class ScriptedFleet:
@@ -56,26 +90,32 @@ class ScriptedFleet:
         spec: what the fleet is.
 
     Attributes:
-        store: what survives the synchronizer.
+        process: the synchronizer's process, dead or alive.
+        store: what survives it. Its ``records`` are all that were committed, in order.
         learners: learners that are there, by index.
-        synchronizer: the synchronizer, while there is one.
     """
 
     def __init__(self, spec: FleetSpec) -> None:
         self.spec = spec
-        self.store = KeepingStore()
+        self._environment = environment = _environment_of(spec)
+        self.process = SimulatedSynchronizer(environment, *environment.addresses)
+        self.store = store = self.process.store
+        store.records = []
+        observe(
+            asyncio.get_running_loop(),
+            store.commit,
+            lambda _, x, *__, **___: store.records.append(x),
+        )
         self.learners: dict[int, ScriptedLearner] = {}
-        self._address = Address()
-        self._lines: list[Line] = []
-        self._lives: list[SynchronizerLife] = []
+        self._engines: list[Engine] = []
         self._past: list[LearnerResult] = []
-        self._num_lives: dict[int, int] = {}
+        self._num_lives: Counter[int] = Counter()
         self._joining: dict[int, tuple[ScriptedLearner, asyncio.Task[None]]] = {}
 
     @property
-    def synchronizer(self) -> SynchronizerLife | None:
+    def synchronizer(self) -> SimulatedSynchronizer | None:
         """The synchronizer, while there is one."""
-        return self._address.life
+        return self.process if self.process.is_alive else None
 
     async def apply(self, action: Action) -> None:
         """Does one thing and settles: returns when nothing is left to do at this moment.
@@ -94,22 +134,21 @@ class ScriptedFleet:
             case Kill():
                 await self._end(action.learner, silently=True)
             case Advance():
-                await virtual_loop().advance(action.seconds)
+                await asyncio.sleep(action.seconds)
             case StopSynchronizer():
                 await self._stop(drain=action.drain)
             case StartSynchronizer():
                 await self._start()
             case TakeSnapshot():
-                self._running().engine.handle(ev.SnapshotWanted())
+                self._running().handle(ev.SnapshotWanted())
             case GoBack():
-                restore_snapshot(self.store, LATEST)
+                self.process.restore_snapshot()
             case Resume():
                 await self._join(action.learner, self._part(action.learner))
-        await virtual_loop().settle()
+        await settle()
         self._arrived()
-        life = self._address.life
-        if life is not None and life.engine.failure is not None:
-            raise life.engine.failure
+        if self.process.exit_error is not None:
+            raise self.process.exit_error
 
     async def finish(self) -> FleetResult:
         """Drains the synchronizer, applies what it published, and returns the result.
@@ -117,57 +156,45 @@ class ScriptedFleet:
         Learners that were cut off get time to come back. Every learner takes one more inner step,
         at whose boundary the last updates land.
         """
-        life = self._running()
+        engine = self._running()
         for _ in range(_COME_BACK_S):
             if all(x.learner.status.online for x in self.learners.values()):
                 break
-            await virtual_loop().advance(1.0)
-        await life.drain(_DRAIN_S)
-        await virtual_loop().settle()
+            await self.apply(Advance(seconds=1.0))
+        engine.handle(ev.DrainStarted())
+        end = engine.deps.clock() + _DRAIN_S
+        await _until(lambda: engine.complete.is_set() or engine.deps.clock() > end)
         for scripted in self.learners.values():
             scripted.step()
-        await virtual_loop().settle()
+        await settle()
         lives = [self._read(index) for index in sorted(self.learners)]
         return collect(
             self.store.records,
             [*self._past, *lives],
-            [x.engine.totals for x in self._lives],
-            life.engine,
+            [x.totals for x in self._engines],
+            engine,
         )
-
-    async def close(self) -> None:
-        """Ends everything."""
-        for index in list(self._joining):
-            await self._give_up(index)
-        for index in list(self.learners):
-            await self.learners.pop(index).leave()
-        if self._address.life is not None:
-            await self._stop(drain=False)
 
     # -- synchronizer ----------------------------------------------------------------------
 
     async def _start(self) -> None:
-        if self._address.life is not None:
+        if self.process.is_alive:
             raise _impossible("the synchronizer runs already")
-        life = await SynchronizerLife.start(self.spec.settings, self.store, virtual_loop().time)
-        self._lives.append(life)
-        self._address.life = life
+        self.process.start()
+        await settle()
+        self._engines.append(self.process.engine)
 
     async def _stop(self, *, drain: bool) -> None:
-        life = self._running()
+        self._running()
         if drain:
-            await life.drain(_DRAIN_S)
-            await life.close()
-        else:
-            life.sever()
-        self._address.life = None
-        await asyncio.gather(*(line.drop() for line in self._lines))
-        await life.close()
+            self.process.stopping.set()
+            await _until(lambda: self.process.engine is None)
+        self.process.kill()
 
-    def _running(self) -> SynchronizerLife:
-        if self._address.life is None:
+    def _running(self) -> Engine:
+        if self.process.engine is None:
             raise _impossible("there is no synchronizer; start it first")
-        return self._address.life
+        return self.process.engine
 
     # -- learners --------------------------------------------------------------------------
 
@@ -188,13 +215,12 @@ class ScriptedFleet:
         self._running()
         if index in self.learners or index in self._joining:
             raise _impossible(f"learner {index} is there already; kill it first")
-        life = self._num_lives[index] = self._num_lives.get(index, 0) + 1
-        scripted = ScriptedLearner(self.spec, index, life, self._address)
-        self._lines.append(scripted.line)
-        task = virtual_loop().create_task(scripted.join(part))
+        self._num_lives[index] += 1
+        scripted = ScriptedLearner(self.spec, index, self._num_lives[index], self._environment)
+        task = scripted.loop.create_task(scripted.join(part))
         self._joining[index] = (scripted, task)
         if self.spec.recover == "params":
-            await asyncio.wait((task,))  # it needs no other task to finish
+            await _until(task.done)  # it needs no step of another learner
 
     def _arrived(self) -> None:
         """Learners that have joined meanwhile are there.
@@ -208,23 +234,18 @@ class ScriptedFleet:
                 task.result()
                 self.learners[index] = scripted
 
-    async def _give_up(self, index: int) -> None:
-        """A learner that is joining is gone."""
-        scripted, task = self._joining.pop(index)
-        await scripted.line.cut()
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-        self._lines.remove(scripted.line)
-
     async def _end(self, index: int, *, silently: bool) -> None:
         if index in self._joining and silently:
-            await self._give_up(index)
+            self._joining.pop(index)[0].kill()
             return
         scripted = self._at(index)
         self._past.append(self._read(index, ended=True))
         del self.learners[index]
-        await (scripted.kill() if silently else scripted.leave())
-        self._lines.remove(scripted.line)
+        if not silently:
+            leaving = scripted.loop.create_task(scripted.leave())
+            await _until(leaving.done)
+            leaving.result()
+        scripted.kill()
 
     def _read(self, index: int, *, ended: bool = False) -> LearnerResult:
         scripted = self.learners[index]
@@ -240,7 +261,7 @@ class ScriptedFleet:
 
 @contextlib.asynccontextmanager
 async def scripted_fleet(spec: FleetSpec) -> AsyncIterator[ScriptedFleet]:
-    """A fleet with its synchronizer started, in a virtual loop; ended on leaving."""
+    """A fleet with its synchronizer started, for a script in `run_in_virtual_time`."""
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)  # sums of several threads have no fixed order
     fleet = ScriptedFleet(spec)
@@ -248,7 +269,6 @@ async def scripted_fleet(spec: FleetSpec) -> AsyncIterator[ScriptedFleet]:
         await fleet.apply(StartSynchronizer())
         yield fleet
     finally:
-        await fleet.close()
         torch.set_num_threads(num_threads)
 
 

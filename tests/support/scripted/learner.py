@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -13,6 +14,9 @@ from typing import Final
 import torch
 
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.environment import Environment
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.rpc import Channel
 from learner_client import Change, Learner, OptimizerState, Runtime
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (
@@ -21,7 +25,7 @@ from learner_client.checkpoint.training_state import (
     load_training_state,
 )
 from learner_client.train.model import Model, ModelConfig, build_model, token_loss
-from tests.support.scripted.environment import Address, Line, virtual_loop
+from learner_client.transport import GrpcTransport
 
 SMALL_MODEL: Final = ModelConfig(
     vocab_size=32,
@@ -83,24 +87,43 @@ def leased_batch(spec: FleetSpec, samples: Iterable[tuple[int, int]]) -> torch.T
     return torch.cat(rows)
 
 
-class ScriptedLearner:
-    """One learner process: model, optimizer, and the real ``Learner`` around them.
+class Line(GrpcTransport):
+    """A learner's connection: the shipped transport on the simulated network."""
+
+    def __init__(self, environment: Environment, process: Process) -> None:
+        [address] = environment.addresses
+        self._rpc, self._ends = environment.rpc, (process.name, address.partition(":")[0])
+        super().__init__(
+            address, opener=lambda *_, **__: Channel(self._rpc, process.loop, self._ends[1])
+        )
+
+    async def cut(self, seconds: float = math.inf) -> None:
+        """Partitions the two hosts, and lets the calls in progress notice that."""
+        self._rpc.network.cut(*self._ends, seconds)
+        for call in list(self._rpc.calls):
+            call.passes_packet()
+
+
+class ScriptedLearner(Process):
+    """One simulated learner process: model, optimizer, and the real ``Learner`` around them.
 
     Args:
         spec: the fleet.
         index: index of the learner, and part of its id.
         life: which of the processes of this learner it is, from 1.
-        address: where the synchronizer is.
+        environment: its surroundings.
 
     Attributes:
         samples: leased samples as (epoch, index), by the local step that trained on them.
     """
 
-    def __init__(self, spec: FleetSpec, index: int, life: int, address: Address) -> None:
+    def __init__(self, spec: FleetSpec, index: int, life: int, environment: Environment) -> None:
+        super().__init__(environment.scheduler, f"learner-{index}-{life}")
+        self.start()
         self._spec = spec
         self.learner_id = f"learner-{index}"
         self._stack = contextlib.AsyncExitStack()
-        self.line = Line(address)
+        self.line = Line(environment, self)
         self.losses: list[float] = []
         self.changes: list[str] = []
         self.samples: list[tuple[int, list[tuple[int, int]]]] = []
@@ -132,7 +155,7 @@ class ScriptedLearner:
 
     def _changed(self, change: Change) -> None:
         mode = "online" if change.online else "offline"
-        now = virtual_loop().time()
+        now = self.scheduler.now
         self.changes.append(f"{now!r} {change.state} {mode} {change.reason}".rstrip())
 
     async def join(self, part: Path | None = None) -> None:
@@ -166,9 +189,4 @@ class ScriptedLearner:
 
     async def leave(self) -> None:
         """Says goodbye."""
-        await self._stack.aclose()
-
-    async def kill(self) -> None:
-        """Kills the learner: its connections break and it sends nothing more."""
-        await self.line.cut()
         await self._stack.aclose()

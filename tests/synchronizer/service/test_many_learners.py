@@ -16,7 +16,10 @@ from synchronizer_server.core.pacing import fleet_step_s
 from synchronizer_server.core.roster import LearnerState, Roster
 from synchronizer_server.rpc.limits import backlog_options
 from tests.support.core.script import Script, only, settings
-from tests.support.scripted.environment import KeepingStore, SynchronizerLife, run_in_virtual_time
+from tests.support.scripted.environment import run_in_virtual_time
+from tests.support.scripted.fleet import ScriptedFleet
+from tests.support.scripted.learner import FleetSpec
+from tests.support.scripted.schedule import StartSynchronizer
 
 
 def test_incremental_roster_counts_match_a_recount() -> None:
@@ -60,9 +63,10 @@ def test_idle_message_during_a_long_wait_does_not_scan_other_learners(reason: st
 
 def test_heartbeats_leave_the_timer_alone_and_silence_is_still_noticed_in_time() -> None:
     async def play() -> None:
-        run, clock = settings(heartbeat_timeout_s=5.0), asyncio.get_running_loop().time
-        life = await SynchronizerLife.start(run, KeepingStore(), clock)
-        engine, roster = life.engine, life.engine.core.state.roster
+        fleet = ScriptedFleet(FleetSpec(settings=settings(heartbeat_timeout_s=5.0)))
+        await fleet.apply(StartSynchronizer())
+        engine = fleet.synchronizer.engine
+        roster = engine.core.state.roster
         who = {"learner_id": "a", "incarnation": roster.next_incarnation("a", 1)}
         await asyncio.sleep(10.0)
         engine.handle(ev.LearnerJoined(**who, shard=0))
@@ -76,7 +80,6 @@ def test_heartbeats_leave_the_timer_alone_and_silence_is_still_noticed_in_time()
         assert roster.live()
         await asyncio.sleep(0.2)
         assert not roster.live()
-        await life.close()
 
     run_in_virtual_time(play())
 
