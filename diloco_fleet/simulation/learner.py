@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -87,16 +87,8 @@ class SimulatedLearner(Process):
         self.held, self.sent, self._pulled, self._accepted_at = {}, [], {}, {}
         self._has_entered = False
         self._rng = rng = random.Random(environment.rng.random())
-        self._model = model = _Model(environment.layout, next(self.scheduler.serial), rng)
-        learner = Learner(
-            model,
-            learner_id=self.learner_id,
-            address=environment.addresses,
-            run_id=environment.settings.run_id,
-            join_timeout_s=None,
-            connect=lambda address: _Transport(self, address),
-            runtime=Runtime(rng=rng, has_threads=False),
-        )
+        self._model = model = FlatModel(environment.layout, next(self.scheduler.serial), rng)
+        learner = self.new_learner(model)
         self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.pull, self._on_pull)
@@ -119,6 +111,19 @@ class SimulatedLearner(Process):
                     incarnation = None if exchange.grant is None else exchange.grant.incarnation
                     environment.oracle.on_learner_stopped(self.learner_id, loop, incarnation, error)
                 self.kill()
+
+    def new_learner(self, model: FlatModel, **options: Any) -> Learner:  # noqa: ANN401
+        """Returns the learner of the current run. A subclass may add arguments."""
+        return Learner(
+            model,
+            learner_id=self.learner_id,
+            address=self.environment.addresses,
+            run_id=self.environment.settings.run_id,
+            join_timeout_s=None,
+            connect=lambda address: _Transport(self, address),
+            runtime=Runtime(rng=self._rng, has_threads=False),
+            **options,
+        )
 
     def check_watch(self, request: pb.WatchRequest) -> None:
         """Checks that the watcher dropped no fragment, as it does if an update does not fit."""
@@ -169,11 +174,13 @@ class SimulatedLearner(Process):
             self._accepted_at[stamp.fragment] = max(before, stamp.totals.num_steps)
 
 
-class _Model:
+class FlatModel:
     """Implements `Parameters` on one vector; an inner step adds a pseudo-random delta.
 
     Attributes:
         number: identifies this model among all of the simulation.
+        vector: its parameters.
+        num_steps: its inner steps.
         written_at: for each fragment, the inner step at which it was last overwritten.
     """
 
@@ -185,22 +192,26 @@ class _Model:
         generator = torch.Generator().manual_seed(rng.getrandbits(60))
         deltas = torch.randint(-8, 9, (_NUM_DELTAS, sum(sizes)), generator=generator) / 8
         self._deltas = deltas.unbind()
-        self._vector = torch.full((sum(sizes),), float(rng.randint(1, 8)))
-        self._fragments = self._vector.split(sizes)  # type: ignore[no-untyped-call]
-        self._num_steps = 0
+        self.vector = torch.full((sum(sizes),), float(rng.randint(1, 8)))
+        self._fragments = self.vector.split(sizes)  # type: ignore[no-untyped-call]
+        self.num_steps = 0
 
     def train(self) -> None:
-        self._num_steps += 1
-        self._vector.add_(self._deltas[self._num_steps % _NUM_DELTAS])
+        """Takes an inner step."""
+        self.num_steps += 1
+        self.vector.add_(self._deltas[self.num_steps % _NUM_DELTAS])
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
+        """See `Parameters`."""
         out.copy_(self._fragments[fragment.index])
 
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """See `Parameters`."""
         self._fragments[fragment.index].copy_(vector)
-        self.written_at[fragment.index] = self._num_steps
+        self.written_at[fragment.index] = self.num_steps
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
+        """See `Parameters`."""
         return vector
 
 
