@@ -22,9 +22,9 @@ from google.protobuf.message import Message
 
 from decoupled_diloco.v1.shard_pb2 import ReadResponse
 from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
+from diloco_fleet.simulation.context import MemoryContext, Metadata
 from diloco_fleet.simulation.loop import Handle, ProcessLoop
 from diloco_fleet.simulation.network import Network
-from learner_client.transport.memory import MemoryContext, Metadata
 
 M = TypeVar("M", bound=Message)
 

@@ -32,7 +32,6 @@ from learner_client.checkpoint.tracing import MOST_ENTRIES, Tracer
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.optimizer import UncompiledAdamW
-from learner_client.transport import InMemoryTransport
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
@@ -46,6 +45,7 @@ from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
+from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 
