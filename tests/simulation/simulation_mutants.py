@@ -231,7 +231,7 @@ UNSHARDED_MUTANTS = (
                   "        await self._write(call, pb.ReplicateRequest(ack=ack))\n"
                   "        await self._runner.submit(lambda: self._install(transfer))\n"),)),
     Mutant("a_delayed_write_undoes_a_later_one", f"{MEMBERSHIP}.memory_lease",
-           "            if server.in_sync_revision > revision:\n", "            if False:\n"),
+           "if server.in_sync_revision > revision:", "if False:"),
     Mutant("serves_before_in_sync_is_written", f"{CORE}.replication",
            "        if is_confirmed or self.mode == \"off\" or not self.expects_standby:\n",
            "        if True:\n"),
@@ -255,10 +255,8 @@ UNSHARDED_MUTANTS = (
     Mutant("an_incarnation_is_granted_twice", f"{CORE}.roster",
            "return Incarnation(term, 1 + max(number, ", "return Incarnation(term, max(1, number, "),
     Mutant("a_late_grant_creates_an_unused_incarnation", f"{MEMBERSHIP}.memory",
-           "            if known.number >= proposed.number and known != proposed:\n"
-           "                return known\n",
-           "            higher = 1 + max(known.number, proposed.number - 1)\n"
-           "            proposed = Incarnation(proposed.term, higher)\n",
+           "known.number >= proposed.number and known != proposed:",
+           "not (proposed := proposed._replace(number=max(known.number + 1, proposed.number))):",
            also=((f"{SERVER}.leader.joining",
                   "            if known == proposed:\n                return proposed\n",
                   "            return known\n"),)),
