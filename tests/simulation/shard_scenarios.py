@@ -17,7 +17,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1.admin_pb2 import RollBackFragmentRequest
 from diloco_fleet.simulation.convergence import StoreLostError
-from diloco_fleet.simulation.learner import _Model
+from diloco_fleet.simulation.learner import FlatModel
 from diloco_fleet.simulation.shard_faults import Place, ShardFault, at_point, hit
 from tests.simulation.simulation_scenarios import FOREVER_S, directed_fleet
 
@@ -332,13 +332,13 @@ def an_outer_step_overflows_on_one_shard(seed):
     """The other shard must skip that step too, as an unsharded synchronizer would."""
 
     def train(model):
-        model._num_steps += 1
+        model.num_steps += 1
         model._fragments[1][0] += 100.0
         model._fragments[1][-1] += 0.001
 
     huge = replace(OuterSettings.of(RunSettings()), learning_rate=1e38)  # beyond any setting
     with (
-        mock.patch.object(_Model, "train", train),
+        mock.patch.object(FlatModel, "train", train),
         mock.patch.object(OuterSettings, "of", return_value=huge),
         sharded_fleet(seed, merge="average", codec_up="fp32") as fleet,
     ):
