@@ -19,7 +19,7 @@ from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, part_n
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.locations import Location
-from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import (
     TrainingState,
@@ -56,7 +56,7 @@ class Found(NamedTuple):
 
     path: Location
     main: TrainingState
-    saved: SavedState
+    saved: ResumePoint
 
     @property
     def writer(self) -> str:

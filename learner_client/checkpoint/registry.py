@@ -15,7 +15,6 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from typing import Final, Literal
 
 import torch
@@ -39,7 +38,7 @@ from learner_client.checkpoint.training_state import (
     restore_rng,
     tensors_of,
 )
-from learner_client.checkpoint.transfer import Incoming, IncomingTensors, Outgoing, OutgoingTensors
+from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
 from learner_client.model.optimizers import layers_of, wrapped_by
@@ -54,23 +53,6 @@ _STEP: Final = "step"
 
 Extent = Literal["all", "all but data", "optimizer"]
 """How much of a checkpoint is restored, besides the model. Data includes the generators."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Loaded:
-    """One rank's part of a checkpoint, read and checked but not yet applied.
-
-    Attributes:
-        writes: each live tensor with its saved values.
-        inner: the optimizer state.
-        extra: the states of the further objects.
-        finish: restores the further objects and the random generators.
-    """
-
-    writes: list[tuple[torch.Tensor, torch.Tensor]]
-    inner: Tensors
-    extra: Tensors
-    finish: Callable[[], None]
 
 
 class Registry:
@@ -110,7 +92,7 @@ class Registry:
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers)
         self._finish: Callable[[], None] | None = None
         self._on_host: list[weakref.ref[NotedTensors]] = []
-        self._frozen: Tensors | None = None
+        self._frozen: dict[tuple[str, torch.Size], torch.Tensor] | None = None
         self._changed: set[str] = set()
 
     # -- the optimizer ---------------------------------------------------------------------
@@ -173,9 +155,7 @@ class Registry:
         Raises:
             DilocoError: the checkpoint is incomplete or does not fit. Nothing is changed then.
         """
-        loaded = self._read(ShardReader(path, index_of(main), 0, main), extent)
-        self._inner.restore(loaded.inner)
-        self._apply(loaded)
+        self._read(ShardReader(path, index_of(main), 0, main), extent)()
 
     def finish_restore(self) -> None:
         """Restores the rest, after the join and on the training thread, whose device is current."""
@@ -192,7 +172,7 @@ class Registry:
         """The ranks that can receive a peer's state themselves; 0 if only this process can."""
         return 0
 
-    def outgoing(self, donate: pb.Donate) -> Outgoing:
+    def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """Copies the optimizer's state for a peer. Call it on the training thread."""
         self.release()
         return OutgoingTensors(self._inner.capture())
@@ -237,19 +217,23 @@ class Registry:
             model=model, inner=inner, learner={}, rng=capture_rng(), data={}, extra=extra
         )
 
-    def _sample_frozen(self) -> Tensors:
-        """Returns the bytes of a few elements of each frozen parameter."""
+    def _sample_frozen(self) -> dict[tuple[str, torch.Size], torch.Tensor]:
+        """Returns the bytes of a few elements of each frozen parameter, by name and local shape."""
+        frozen = {k: x for k, x in self._model.named_parameters() if not x.requires_grad}
+        local = {
+            k: local_tensor(x) for k, x in frozen.items() if _is_dense(x) and not is_encoded(x)
+        }
         return {
-            plain_name(name): plain_copy(sample_of(local_tensor(x))).view(-1).view(torch.uint8)
-            for name, x in self._model.named_parameters()
-            if not x.requires_grad and x.numel() and _is_dense(x) and not is_encoded(x)
+            (plain_name(name), x.shape): plain_copy(sample_of(x)).view(-1).view(torch.uint8)
+            for name, x in local.items()
+            if x.numel() and x.untyped_storage().nbytes()  # Offloaded weights have no memory.
         }
 
     def _changed_frozen(self) -> set[str]:
         """Returns the frozen parameters that training has changed, such as an averaged copy."""
         first = self._frozen or {}
         now = self._sample_frozen() if first else {}
-        self._changed |= {k for k, x in now.items() if not torch.equal(x, first.get(k, x))}
+        self._changed |= {k[0] for k, x in now.items() if not torch.equal(x, first.get(k, x))}
         return self._changed
 
     def _tensors(self, frozen: Collection[str]) -> Tensors:
@@ -278,7 +262,8 @@ class Registry:
     def _boxes(self, tensors: Tensors) -> dict[str, Box]:
         return {name: self._box_of(name, tensors[_original(name)]) for name in tensors}
 
-    def _read(self, reader: ShardReader, extent: Extent) -> Loaded:
+    def _read(self, reader: ShardReader, extent: Extent) -> Callable[[], None]:
+        """Reads and checks this rank's part, and returns the function that restores it."""
         saved = reader.shapes
         weights = self.objects.weights_among(saved)
         live = self._tensors(saved) | weights
@@ -296,13 +281,12 @@ class Registry:
                 shards[name] = Shard(name, shape, boxes[name])
         size = self._world_size
         inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
-        own = reader.file()
+        restore_inner, own = self._prepared(inner), reader.file()
         check_rng(own.rng)
         # Copies, because a view would keep the whole file mapped. `TrainingState.capture` saves no
         # objects, so its integers go to the object named "data".
         extra: Tensors = copied(own.extra) or flatten(f"{OBJECT_MARK}data", own.data)
         rng, num_ranks = copied(own.rng), reader.num_ranks
-        self._changed |= {name for name in shards if not live[name].requires_grad}
 
         def finish() -> None:
             if extent != "optimizer":
@@ -312,15 +296,17 @@ class Registry:
             if extent == "all" and self._rank < num_ranks:
                 restore_rng(rng)
 
-        return Loaded(writes=writes, inner=inner, extra=extra, finish=finish)
+        def restore() -> None:
+            restore_inner()
+            for tensor, values in writes:
+                # An expanded buffer cannot be written in place, and is a constant.
+                if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
+                    write_values(tensor, values)
+            self._changed |= {name for name in shards if not live[name].requires_grad}
+            self.objects.restore_optimizer(extra)
+            self._finish = finish
 
-    def _apply(self, loaded: Loaded) -> None:
-        for tensor, values in loaded.writes:
-            # An expanded buffer cannot be written in place, and is a constant.
-            if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
-                write_values(tensor, values)
-        self._finish = loaded.finish
-        self.objects.restore_optimizer(loaded.extra)
+        return restore
 
 
 def num_steps_in(state: TrainingState) -> float:

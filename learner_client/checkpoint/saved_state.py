@@ -35,8 +35,8 @@ class SnapshotCut:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SavedState:
-    """The state that a learner needs to resume.
+class ResumePoint:
+    """The counters and versions with which a learner resumes.
 
     Attributes:
         fingerprint: fingerprint of the layout.
@@ -122,8 +122,8 @@ class SavedState:
         return state
 
 
-def saved_state_from(state: Mapping[str, torch.Tensor]) -> SavedState:
-    """Decodes and validates the result of ``SavedState.to_dict``, and copies its tensors.
+def saved_state_from(state: Mapping[str, torch.Tensor]) -> ResumePoint:
+    """Decodes and validates the result of ``ResumePoint.to_dict``, and copies its tensors.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state.
@@ -156,7 +156,7 @@ def _validating() -> Iterator[None]:
         ) from error
 
 
-def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
+def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
     """Returns a state that shares the published copies, with digests that give only their kind."""
     if state["format"].tolist() not in [[x] for x in _FORMATS]:
         raise ValueError(f"format {state['format'].tolist()}, but this version reads {_FORMATS}")
@@ -177,7 +177,7 @@ def _read(state: Mapping[str, torch.Tensor]) -> SavedState:
         raise ValueError("the fingerprint is not a SHA-256 digest")
     if "leases" in state and "cut" not in state:
         raise ValueError("the state has leases but no snapshot")
-    return SavedState(
+    return ResumePoint(
         fingerprint=fingerprint.hex(),
         local_step=int(state["local_step"].item()),
         counters=Counters(

@@ -129,8 +129,7 @@ class SnapshotExchange:
     @property
     def recorded(self) -> int:
         """The cut that this learner's clocks report as written."""
-        with self._lock:
-            return self._marks.recorded
+        return self._marks.recorded
 
     @property
     def progress(self) -> int:

@@ -55,7 +55,7 @@ _HEADER_BYTES: Final = 1024
 """The label lies within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
 _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
-_MT19937_STATE_SIZE: Final = 624
+_MT19937_WORDS: Final = 624
 _SLICE_BYTES: Final = 4 << 20
 
 
@@ -322,39 +322,28 @@ def capture_rng() -> Tensors:
 
 
 def check_rng(rng: Tensors) -> None:
-    """Raises ``CONFIG_INVALID`` unless `capture_rng` could have returned these states."""
-    now = capture_rng()
-    for name in now.keys() - {"cuda"}:
-        given, ours = rng.get(name), now[name]
-        if given is None or given.dtype != ours.dtype or given.dim() != 1:
-            raise _invalid(f"generator {name} is not in the state")
-        if name != "python_gauss" and given.shape != ours.shape:
-            raise _invalid(f"the state of generator {name} has the wrong size")
-    for name in ("python", "numpy"):
-        words = rng[name]
-        position = int(words[_MT19937_STATE_SIZE])
-        if not (
-            int(words.min()) >= 0 and int(words.max()) < 1 << 32 and position <= _MT19937_STATE_SIZE
-        ):
-            raise _invalid(f"the state of generator {name} is invalid")
+    """Raises ``CONFIG_INVALID`` unless generators of each kind accept these states."""
+    try:
+        _load_rng(rng, random.Random(), np.random.RandomState(), torch.Generator())
+    except (KeyError, ValueError, TypeError, IndexError, OverflowError, RuntimeError) as error:
+        raise _invalid(f"the state of a random generator is invalid ({error!r})") from None
 
 
 def restore_rng(rng: Tensors) -> None:
     """Loads the result of `capture_rng`."""
-    gauss = rng["python_gauss"].tolist()
-    random.setstate((3, tuple(rng["python"].tolist()), gauss[0] if gauss else None))
-    *keys, position, has_gauss = rng["numpy"].tolist()
-    legacy: tuple[Any, ...] = (
-        "MT19937",
-        np.asarray(keys, dtype=np.uint32),
-        position,
-        has_gauss,
-        float(rng["numpy_gauss"]),
-    )
-    np.random.set_state(legacy)
-    torch.set_rng_state(rng["torch"])
+    _load_rng(rng, random, np.random, torch.default_generator)
     if "cuda" in rng and torch.cuda.is_available():
         torch.cuda.set_rng_state(rng["cuda"])
+
+
+def _load_rng(rng: Tensors, python: Any, numpy: Any, pytorch: torch.Generator) -> None:  # noqa: ANN401
+    gauss = rng["python_gauss"].tolist()
+    python.setstate((3, tuple(rng["python"].tolist()), gauss[0] if gauss else None))
+    *keys, position, has_gauss = rng["numpy"].tolist()
+    if not 0 <= position <= len(keys) == _MT19937_WORDS:  # NumPy would read beyond its state.
+        raise ValueError("NumPy's state has the wrong size or position")
+    numpy.set_state(("MT19937", keys, position, has_gauss, float(rng["numpy_gauss"])))
+    pytorch.set_state(rng["torch"])
 
 
 # -- files -----------------------------------------------------------------------------------

@@ -26,36 +26,10 @@ _HASHED_AT_ONCE_BYTES: Final = 32 << 20
 _TAKEN_AT_ONCE: Final = 4
 
 
-class Outgoing(Protocol):
-    """The payload of one donation.
-
-    Attributes:
-        num_bytes: its size.
-        lanes: describes the data that travels beside it, if any does.
-    """
-
-    @property
-    def num_bytes(self) -> int: ...  # noqa: D102
-
-    @property
-    def lanes(self) -> pb.Lanes | None: ...  # noqa: D102
-
-    async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
-        """Returns its size and digest."""
-
-    def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
-        """Yields it once, in chunks of at most ``CHUNK_BYTES``."""
-
-    def discard(self) -> None:
-        """Releases what has not been sent."""
-
-
 class Incoming(Protocol):
-    """Receives the payload of one donation."""
+    """Receives the payload of one donation, a state of ``num_bytes``."""
 
-    @property
-    def num_bytes(self) -> int:
-        """The size of the state."""
+    num_bytes: int
 
     async def take(self, offset: int, data: bytes, runtime: Runtime, /) -> None:
         """Takes the next chunk. Raises DilocoError."""
@@ -72,16 +46,17 @@ class OutgoingTensors:
 
     Attributes:
         num_bytes: size of the payload.
+        lanes: describes the data that travels beside it, between two islands.
     """
 
-    lanes = None
+    lanes: pb.Lanes | None = None
 
     def __init__(self, state: Mapping[str, torch.Tensor]) -> None:
         metadata = metadata_for(notes_of(state))
         self._views = deque(safetensors_io.iter_slices(entries_of(state), metadata, CHUNK_BYTES))
         self.num_bytes = sum(map(len, self._views))
 
-    async def describe(self, runtime: Runtime, meter: ProgressMeter) -> types_pb2.Encoding:
+    async def describe(self, runtime: Runtime, meter: ProgressMeter, /) -> types_pb2.Encoding:
         """Returns the payload's size and SHA-256, which recipients of every version can check."""
         digest, views = hashlib.sha256(), self.slices()
 
@@ -104,7 +79,7 @@ class OutgoingTensors:
         return iter(list(self._views))
 
     async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
-        """See `Outgoing`."""
+        """Yields the payload once, as `take_chunks`, without blocking the event loop."""
         chunks = self.take_chunks()
         while some := await runtime.offload(lambda: list(itertools.islice(chunks, _TAKEN_AT_ONCE))):
             for chunk in some:
@@ -149,16 +124,11 @@ class IncomingTensors:
             )
         if encoding.payload_bytes > max_bytes:
             raise oversized(encoding.payload_bytes, max_bytes)
-        self._expected_bytes, self._digest = encoding.payload_bytes, encoding.digest
+        self.num_bytes, self._digest = encoding.payload_bytes, encoding.digest
         xxh3 = xxhash.xxh3_128()
         self._hash = xxh3 if len(self._digest) == xxh3.digest_size else hashlib.sha256()
         self._reader = safetensors_io.Reader(encoding.payload_bytes, allocate)
-        self._num_bytes = 0
-
-    @property
-    def num_bytes(self) -> int:
-        """See `Incoming`."""
-        return self._expected_bytes
+        self._position = 0
 
     async def take(self, offset: int, data: bytes, runtime: Runtime) -> None:
         """Runs `add` off the event loop."""
@@ -170,24 +140,24 @@ class IncomingTensors:
         Raises:
             DilocoError: ``OFFSET_MISMATCH``, ``OVERSIZED`` or ``CORRUPT``.
         """
-        if offset != self._num_bytes:
+        if offset != self._position:
             raise DilocoError(
                 Reason.OFFSET_MISMATCH,
-                f"a chunk of inner state starts at byte {offset}, not {self._num_bytes}",
+                f"a chunk of inner state starts at byte {offset}, not {self._position}",
             )
-        if offset + len(data) > self._expected_bytes:
+        if offset + len(data) > self.num_bytes:
             raise DilocoError(
                 Reason.OVERSIZED,
-                f"the inner state exceeds the announced {self._expected_bytes} bytes",
+                f"the inner state exceeds the announced {self.num_bytes} bytes",
             )
         self._hash.update(data)
-        self._num_bytes += len(data)
+        self._position += len(data)
         try:
             self._reader.feed(data)
         except DilocoError:  # An island's refusal is a ValueError too.
             raise
         except ValueError as error:
-            raise not_safetensors(self._expected_bytes, error) from None
+            raise not_safetensors(self.num_bytes, error) from None
 
     def finish(self) -> NotedTensors:
         """Returns the tensors if the payload is complete and matches its digest.
@@ -195,21 +165,21 @@ class IncomingTensors:
         Raises:
             DilocoError: ``TRUNCATED`` or ``CORRUPT``.
         """
-        if self._num_bytes < self._expected_bytes:
+        if self._position < self.num_bytes:
             raise DilocoError(
                 Reason.TRUNCATED,
-                f"inner state ends at byte {self._num_bytes} of {self._expected_bytes}",
+                f"inner state ends at byte {self._position} of {self.num_bytes}",
             )
         if self._hash.digest() != self._digest:
             raise DilocoError(
-                Reason.CORRUPT, f"inner state of {self._num_bytes} bytes does not match its digest"
+                Reason.CORRUPT, f"inner state of {self._position} bytes does not match its digest"
             )
         try:
             return self._reader.finish()
         except DilocoError:  # An island's refusal is a ValueError too.
             raise
         except ValueError as error:
-            raise not_safetensors(self._expected_bytes, error) from None
+            raise not_safetensors(self.num_bytes, error) from None
 
 
 def oversized(num_bytes: int, max_bytes: int) -> DilocoError:

@@ -36,7 +36,7 @@ from learner_client.checkpoint.rank_files import (
 from learner_client.checkpoint.registry import Extent, Registry
 from learner_client.checkpoint.resharding import Box, Kind, Piece, Shard, Whole, renamed, shape_of
 from learner_client.checkpoint.training_state import COPY_MARK, OBJECT_MARK, TrainingState
-from learner_client.checkpoint.transfer import Incoming, Outgoing
+from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.blocks import Holder, placement_of
 from learner_client.island.boxes import box_of
@@ -110,7 +110,7 @@ class IslandRegistry(Registry):
         """See `Registry`."""
         return self._transfers.max_lanes
 
-    def outgoing(self, donate: pb.Donate) -> Outgoing:
+    def outgoing(self, donate: pb.Donate) -> OutgoingTensors:
         """See `Registry`. Replicas share the copying."""
         held = self._calls.held
         state = held.add(NotedTensors())
@@ -182,16 +182,12 @@ class IslandRegistry(Registry):
     def _load(
         self, index: Index, path: str, extent: Extent, main: TrainingState | None = None
     ) -> None:
-        def read() -> Any:  # noqa: ANN401
+        def read() -> Callable[[], None]:
             with self._sharing_progress():
-                reader = ShardReader(path_or_url(path), index, self._rank, main)
-                loaded = self._read(reader, extent)
-                return loaded, self._prepared(loaded.inner)
+                return self._read(ShardReader(path_or_url(path), index, self._rank, main), extent)
 
         # All ranks validate first, so that either all restore or none does.
-        loaded, restore = self._on_each(read)
-        self._on_each(restore)
-        self._apply(loaded)
+        self._on_each(self._on_each(read))
 
     @contextlib.contextmanager
     def _sharing_progress(self) -> Iterator[None]:

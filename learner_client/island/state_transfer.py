@@ -28,7 +28,6 @@ from decoupled_diloco.v1 import types_pb2
 from learner_client.checkpoint.transfer import (
     Incoming,
     IncomingTensors,
-    Outgoing,
     OutgoingTensors,
     oversized,
 )
@@ -69,10 +68,10 @@ class StateTransfers:
         """The ranks that can send or receive windows now; 0 if only rank 0 can."""
         return self._calls.world_size if self._carrier.are_connected else 0
 
-    def outgoing(self, state: NotedTensors, donate: pb.Donate) -> Outgoing:
+    def outgoing(self, state: NotedTensors, donate: pb.Donate) -> OutgoingTensors:
         """Returns the transfer of a captured state. For rank 0."""
-        if count := min(self.max_lanes, donate.max_lanes):
-            return _OutgoingLanes(self._calls, self._carrier, state, count, donate.shard_addresses)
+        if self.max_lanes and donate.max_lanes:
+            return _OutgoingLanes(self._calls, self._carrier, state, donate)
         return _OutgoingWindows(self._calls, state)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, expect: Expect) -> Incoming:
@@ -111,11 +110,6 @@ def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
     return stream
 
 
-def _header_of(stream: ByteStream, state: NotedTensors) -> bytes:
-    specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
-    return safetensors_io.header_of(specs, metadata_for(state.notes))
-
-
 def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windows]:
     """Yields the windows that travel at the same time. Rank i has lane i."""
     starts = iter(range(0, num_bytes, window_bytes))
@@ -129,7 +123,9 @@ class _OutgoingWindows(OutgoingTensors):
     def __init__(self, calls: Calls, state: NotedTensors) -> None:
         stream = _stream_of(calls, state)
         self._calls, self._state = calls, [state]
-        self._header, self._data_bytes = _header_of(stream, state), stream.starts[-1]
+        specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
+        self._header = safetensors_io.header_of(specs, metadata_for(state.notes))
+        self._data_bytes = stream.starts[-1]
         self.num_bytes = len(self._header) + self._data_bytes
 
     def slices(self) -> Iterator[memoryview]:
@@ -148,27 +144,23 @@ class _OutgoingWindows(OutgoingTensors):
         self._state.clear()
 
 
-class _OutgoingLanes:
+class _OutgoingLanes(_OutgoingWindows):
+    lanes: pb.Lanes
+
     def __init__(
-        self,
-        calls: Calls,
-        carrier: IslandCarrier,
-        state: NotedTensors,
-        count: int,
-        shards: Sequence[str],
+        self, calls: Calls, carrier: IslandCarrier, state: NotedTensors, donate: pb.Donate
     ) -> None:
-        stream = _stream_of(calls, state)
-        self._calls, self._carrier, self._state = calls, carrier, [state]
-        self._header = _header_of(stream, state)
+        super().__init__(calls, state)
+        self._carrier = carrier
         self.lanes = pb.Lanes(
             key=secrets.token_bytes(16),
-            count=count,
+            count=min(calls.world_size, donate.max_lanes),
             header_bytes=len(self._header),
-            data_bytes=stream.starts[-1],
+            data_bytes=self._data_bytes,
             window_bytes=WINDOW_BYTES,
-            shard_addresses=shards,
+            shard_addresses=donate.shard_addresses,
         )
-        num_windows = -(-stream.starts[-1] // WINDOW_BYTES)
+        num_windows = -(-self._data_bytes // WINDOW_BYTES)
         self.num_bytes = len(self._header) + _DIGEST_BYTES * num_windows + len(_END)
 
     async def describe(self, _runtime: Runtime, _meter: ProgressMeter) -> types_pb2.Encoding:
@@ -190,9 +182,6 @@ class _OutgoingLanes:
         for state in list(self._state):
             return self._calls.run("read window", number(state), windows, number(data))
         raise asyncio.CancelledError  # The donation was given up while this waited for a thread.
-
-    def discard(self) -> None:
-        self._state.clear()
 
 
 class _IncomingLanes:

@@ -15,8 +15,8 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.core.progress import note_progress
-from learner_client.model import lbfgs_state, safetensors_io, slots
-from learner_client.model.optimizers import Slots, is_partitioned, layers_of, slots_of
+from learner_client.model import safetensors_io, slots
+from learner_client.model.optimizers import Slots, is_partitioned, layers_of
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model, module_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
@@ -28,6 +28,9 @@ from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, 
 PREFIX: Final = "optimizer."
 _CHECKED_AT_ONCE: Final = 1 << 20
 """Elements per check for finiteness, whose temporaries are twice as large as its input."""
+_HISTORY: Final = ("old_dirs", "old_stps", "ro")
+_HISTORY_BYTES, _HISTORY_EXTRA_BYTES = 48, 1 << 19
+"""The synchronizer relays 64 bytes per parameter and a little more; see `inner_state_limit`."""
 
 
 class InnerState(Protocol):
@@ -107,6 +110,13 @@ class OptimizerState:
         """
         return copied(self.live())
 
+    def capture_some(self, is_wanted: Callable[[str], bool]) -> dict[str, torch.Tensor]:
+        """Like `capture`, for the parameters whose names are wanted."""
+        live = self.live()
+        return copied(
+            noted({k: x for k, x in live.items() if is_wanted(parameter_of(k))}, live.notes)
+        )
+
     def live(self) -> NotedTensors:
         """Like `capture`, without a copy. The notes have the forms, and each optimizer's keys."""
         local = self._local_parameters()
@@ -151,11 +161,8 @@ class OptimizerState:
         for name in filter(given.__contains__, local):
             tensors, stepped = given[name], local[name]
             check_finite({f"{key} of {name!r}": x for key, x in tensors.items()})
-            if isinstance(stepped.optimizer, LBFGS):
-                built[name] = lbfgs_state.unflatten(tensors, stepped.optimizer, copy=not may_keep)
-                continue
             _check_fits(name, tensors, stepped, notes.get("keys"))
-            own_forms = forms.get(name, {})
+            own_forms = forms.get(name) or _released_forms(tensors, stepped)
             built[name], more = slots.unflatten(tensors, own_forms, stepped, may_keep=may_keep)
             writes += more
 
@@ -302,10 +309,19 @@ def parameter_of(key: str) -> str:
 
 
 def _flat(stepped: Stepped) -> tuple[dict[str, torch.Tensor], Forms]:
-    optimizer, _, parameter = stepped
-    if isinstance(optimizer, LBFGS):
-        return slots.flatten(lbfgs_state.flatten(slots_of(optimizer, parameter)), parameter)[0], {}
-    return slots.flatten(optimizer.state.get(parameter, {}), parameter)
+    """Of L-BFGS, it keeps the newest history that fits into a recovery. Any length is valid."""
+    own = stepped.optimizer.state.get(stepped.parameter, {})
+    if isinstance(stepped.optimizer, LBFGS) and own.get("old_dirs"):
+        vector = own["old_dirs"][0]
+        num_pairs = (_HISTORY_BYTES * vector.numel() + _HISTORY_EXTRA_BYTES) // (2 * vector.nbytes)
+        own = {k: x[-num_pairs:] if k in _HISTORY else x for k, x in own.items() if k != "al"}
+    return slots.flatten(own, stepped.parameter)
+
+
+def _released_forms(tensors: Mapping[str, torch.Tensor], stepped: Stepped) -> Forms:
+    """Returns the forms of a state that has none: releases to 0.3.0 saved only L-BFGS's lists."""
+    length = sum(key.startswith("ro:") for key in tensors)
+    return {key: {"list": length} for key in _HISTORY if isinstance(stepped.optimizer, LBFGS)}
 
 
 def _root(key: str) -> str:
@@ -348,6 +364,8 @@ def _check_fits(
     given, live = ({*map(_root, x)} - KNOWN_KEYS for x in (tensors, held))
     if known is not None:
         fits = given == known
+    elif isinstance(stepped.optimizer, LBFGS):
+        fits = "n_iter" in given
     elif saved_keys is not None:
         classes = (x.__name__ for x in type(stepped.optimizer).__mro__)
         fits = given == live or any(given <= set(saved_keys.get(x, ())) for x in classes)

@@ -8,7 +8,7 @@ from typing import Final
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.settings import RunSettings
-from learner_client.checkpoint.saved_state import SavedState, SnapshotCut
+from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.parameters import CapturesAhead, Parameters
@@ -100,7 +100,7 @@ class Boundary:
                 self._parameters.read_fragment(fragment, capture.vector)
         self._exchange.copied(captures)
 
-    def saved_state(self) -> SavedState:
+    def saved_state(self) -> ResumePoint:
         """Returns the learner's own state. During a snapshot, this is its state at the cut.
 
         A snapshot treats pushes accepted since a fragment's last update as not accepted. Either
@@ -110,7 +110,7 @@ class Boundary:
         core, bases, cut = self._exchange.core, self._exchange.bases, self._cut
         versions, grant, is_divided = core.versions, self._exchange.grant, self._exchange.is_divided
         assert grant is not None, "joined"
-        return SavedState(
+        return ResumePoint(
             fingerprint=self._layout().fingerprint,
             local_step=core.local_step,
             counters=core.counters if cut is None else core.counters.without_acceptances(),
@@ -143,14 +143,14 @@ class Boundary:
                 return is_done
             self._exchange.wait_for_updates(_POLL_S)
 
-    def begin(self, saved: SavedState | None, settings: RunSettings) -> None:
+    def begin(self, saved: ResumePoint | None, settings: RunSettings) -> None:
         """Writes the published parameters before the first step, and resumes a saved state."""
         self._exchange.trace.begin(None if saved is None else saved.trace)
         self.write(self._exchange.take_updates())
         if saved is not None:
             self._resume(saved, settings)
 
-    def _resume(self, saved: SavedState, settings: RunSettings) -> None:
+    def _resume(self, saved: ResumePoint, settings: RunSettings) -> None:
         """Resumes at the boundary at which a state was saved."""
         is_void = saved.leases is None or self._exchange.is_void(LeaseProgress())
         # With leases, the samples behind the local progress are reassigned to other learners.

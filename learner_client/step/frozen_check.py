@@ -54,7 +54,7 @@ class FrozenCheck:
                 self._exchange.warn(
                     Reason.STATE_NOT_MERGED,
                     f"the frozen parameters {some_of(names)} change in training, but the run does "
-                    "not merge, save or export them; begin the run with "
+                    "not merge or export them; begin the run with "
                     'frozen_weights="shared", or make them buffers and name them in merged_buffers',
                 )
 

@@ -145,7 +145,8 @@ class GlobalSchedule:
         """
         if not self._schedulers:
             return
-        if self._left_at not in (None, self._positions()):
+        # A scheduler that is also in ``stateful`` may have gone back with the run.
+        if self._left_at is not None and self._positions() > self._left_at:
             raise _conflict(
                 "the Learner steps the scheduler, once per global step; take scheduler.step() out "
                 "of the loop"

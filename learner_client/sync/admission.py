@@ -18,7 +18,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import RunFacts
-from learner_client.checkpoint.saved_state import SavedState
+from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
 from learner_client.state.exchange import Exchange
@@ -39,7 +39,7 @@ class Admission:
         saved: the state to resume from.
     """
 
-    def __init__(self, link: LearnerLink, search: LeaderSearch, saved: SavedState | None) -> None:
+    def __init__(self, link: LearnerLink, search: LeaderSearch, saved: ResumePoint | None) -> None:
         self._link = link
         self._search = search
         self._saved = saved
@@ -170,7 +170,7 @@ async def fetch_facts(transport: Transport) -> RunFacts:
 
 
 def begin_exchange(
-    exchange: Exchange, layout: Layout, settings: RunSettings, saved: SavedState | None
+    exchange: Exchange, layout: Layout, settings: RunSettings, saved: ResumePoint | None
 ) -> None:
     """Starts the bookkeeping. Raises ``LAYOUT_MISMATCH`` if ``saved`` has another layout."""
     if saved is not None:
@@ -186,7 +186,7 @@ def begin_exchange(
     exchange.begin(core, layout, bases)
 
 
-def _check_saved(saved: SavedState, layout: Layout) -> None:
+def _check_saved(saved: ResumePoint, layout: Layout) -> None:
     ours = {f.index: f.num_elements for f in layout.fragments}
     sizes = {p: ours.get(p) if x is None else x.numel() for p, (_, x) in saved.published.items()}
     if saved.fingerprint != layout.fingerprint or sizes != ours:

@@ -15,7 +15,7 @@ from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.checkpoint.registry import Registry
-from learner_client.checkpoint.transfer import Outgoing
+from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.progress import ProgressMeter, Watchdog
 from learner_client.state.grants import Grant
@@ -124,7 +124,7 @@ class _Donation:
 
     def __init__(self, link: LearnerLink, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
         self._link, self.donate, self._grant = link, donate, grant
-        self.state: Outgoing | None = None
+        self.state: OutgoingTensors | None = None
         self.copied: Future[tuple[int, tuple[int, ...]] | None] = Future()
         self.meter = ProgressMeter()
         self.num_bytes = 0

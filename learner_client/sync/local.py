@@ -9,7 +9,7 @@ from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
-from learner_client.checkpoint.saved_state import SavedState
+from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.connection import Event
 from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
@@ -57,7 +57,7 @@ class LocalRun:
         exchange: Exchange,
         parameters: Parameters,
         settings: RunSettings,
-        saved: SavedState | None,
+        saved: ResumePoint | None,
         frozen: Sequence[FrozenTensor],
     ) -> None:
         self._exchange = exchange

@@ -26,7 +26,7 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.periodic import PeriodicWriter
 from learner_client.checkpoint.rank_files import index_of
 from learner_client.checkpoint.registry import Registry, num_steps_in
-from learner_client.checkpoint.saved_state import SavedState
+from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
@@ -102,7 +102,7 @@ class StateManager:
         exchange: Exchange,
         registry: Registry | None,
         options: StateOptions,
-        resume_point: Callable[[], SavedState],
+        resume_point: Callable[[], ResumePoint],
     ) -> None:
         options.check(registry)
         self._learner_id, self._exchange, self._options = learner_id, exchange, options
@@ -115,7 +115,7 @@ class StateManager:
         self._finder: Finder | None = None
         if registry is not None and registry.can_save and has_files:
             self._finder = Finder(learner_id, folder, options.resume_from)
-        self.saved: SavedState | None = None
+        self.saved: ResumePoint | None = None
         # What the optimizer holds, unless that is the script's state, and the file that it is from.
         self._held: Offer | None = None
         self._path: Location | None = None
@@ -137,7 +137,7 @@ class StateManager:
 
     # -- before the join -------------------------------------------------------------------
 
-    def declare_restored(self, saved: SavedState | None = None) -> None:
+    def declare_restored(self, saved: ResumePoint | None = None) -> None:
         """Records that the script restores the optimizer, and perhaps the point to resume from."""
         self._held = Offer(Source.DECLARED)
         if saved is not None:
@@ -190,7 +190,7 @@ class StateManager:
         else:
             self._resume(saved)
 
-    def _resume(self, saved: SavedState) -> None:
+    def _resume(self, saved: ResumePoint) -> None:
         self.saved, self._exchange.fresh_at = saved, saved.fresh_at
         if self._exchange.is_divided:  # An island has no use for the copies of a single process.
             saved.drop_copies()

@@ -13,7 +13,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.checkpoint.files import write_slices
-from learner_client.checkpoint.saved_state import SavedState, saved_state_from
+from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
 from learner_client.model.inner_state import OptimizerState
@@ -49,7 +49,7 @@ def parts_in(path: Path) -> list[Path]:
     return list(path.rglob("*.safetensors"))
 
 
-def saved_at(path: Path, global_step: int) -> SavedState:
+def saved_at(path: Path, global_step: int) -> ResumePoint:
     return saved_state_from(load_training_state(part(path, global_step)).learner)
 
 

@@ -11,7 +11,7 @@ from torch import nn
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Version, digest_of
-from learner_client.checkpoint.saved_state import SavedState
+from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.checkpoint.training_state import (
     TrainingState,
     load_training_state,
@@ -28,7 +28,7 @@ class Saved:
     def __init__(self) -> None:
         vector = torch.arange(3.0)
         version = Version(1, 7, digest_of(vector.numpy().tobytes()))
-        self.state = SavedState(
+        self.state = ResumePoint(
             fingerprint="ab" * 32,
             local_step=5,
             counters=Counters(1),

@@ -93,7 +93,7 @@ def test_a_long_history_of_lbfgs_is_cut_to_fit_a_recovery():
     [taken] = taker.state.values()
     assert 6 <= len(taken["ro"]) < len(slots["ro"])
     assert torch.equal(taken["old_dirs"][-1], slots["old_dirs"][-1])
-    with pytest.raises(UsageError, match="not that of an LBFGS"):
+    with pytest.raises(UsageError, match="this LBFGS does not keep"):
         OptimizerState(model, taker).restore({"optimizer.0.weight.exp_avg": torch.zeros(1)})
 
 
