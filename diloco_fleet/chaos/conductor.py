@@ -13,12 +13,10 @@ from enum import StrEnum
 
 from diloco_fleet.chaos.record import Record
 from diloco_fleet.chaos.sample import FleetProgress, Sample, advance, begin
-from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
+from diloco_fleet.chaos.scenario import OF_REDIS, Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
 from diloco_fleet.chaos.targets import DONOR, REST, is_learner, resolve_groups, resolve_target
 from diloco_fleet.run_files import is_synchronizer
-
-_REDIS_FAULTS = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 
 
 class Phase(StrEnum):
@@ -89,6 +87,7 @@ class Conductor:
             partitioned them.
         longest_silence_s: longest heartbeat gap of a learner that no such fault affected.
         longest_without_merging_s: longest time without a new global step.
+        zero_s: the sample time at which the fleet became steady.
     """
 
     scenario: Scenario
@@ -101,7 +100,7 @@ class Conductor:
     longest_silence_s: float = 0.0
     longest_without_merging_s: float = 0.0
     progress: FleetProgress | None = None
-    _zero_s: float = 0.0
+    zero_s: float = 0.0
     _restarts: Mapping[str, int] | None = None
     _started_s: float | None = None
     _settling_s: float = 0.0
@@ -113,11 +112,6 @@ class Conductor:
     def __post_init__(self) -> None:
         faults = self.scenario.faults
         self.records = [Record(injection=x, fault=faults[x.fault_index]) for x in self.schedule]
-
-    @property
-    def zero_s(self) -> float:
-        """The sample time at which the fleet became steady."""
-        return self._zero_s
 
     @property
     def is_over(self) -> bool:
@@ -216,14 +210,14 @@ class Conductor:
     @property
     def _now(self) -> float:
         """Seconds since the fleet became steady."""
-        return self._seen.sample.at_s - self._zero_s
+        return self._seen.sample.at_s - self.zero_s
 
     # -- steady state -----------------------------------------------------------------------------
 
     def _steady(self, at_s: float) -> None:
         seen, lacks = self._seen, self._why_not_steady
         if not lacks:
-            self.phase, self._zero_s = Phase.INJECTING, at_s
+            self.phase, self.zero_s = Phase.INJECTING, at_s
             self._restarts, self._merges_before = seen.sample.restarts, seen.merges
             self._running_before = seen.sample.running
             return
@@ -261,8 +255,8 @@ class Conductor:
                     self._due.add(injection.number)
                 if injection.number not in self._due:
                     continue
-            found = self._arm(record) if fault.at_point else self._begin(record)
-            actions += [] if found is None else [found]
+            if action := self._arm(record) if fault.at_point else self._begin(record):
+                actions.append(action)
         return actions
 
     def _begin(self, record: Record) -> Begin | None:
@@ -286,17 +280,13 @@ class Conductor:
         return Arm(number=record.injection.number, fault=fault, process=process)
 
     def _available(self) -> frozenset[str]:
-        """Returns the running processes that no fault affects."""
-        return self._seen.sample.running - self._down()
-
-    def _down(self) -> frozenset[str]:
-        """Returns the targets that have not recovered."""
-        pending = [record for record in self.records if record.is_open or record.is_pending]
-        return frozenset(name for record in pending for name in record.affected)
+        """Returns the running processes that have recovered from every fault."""
+        down = (x.affected for x in self.records if x.is_open or x.is_pending)
+        return self._seen.sample.running.difference(*down)
 
     def _groups(self, record: Record) -> tuple[tuple[str, ...], ...]:
         fault, pick = record.fault, record.injection.pick
-        if fault.fault in _REDIS_FAULTS:
+        if fault.fault in OF_REDIS:
             return (("redis",),)
         wanted = fault.groups or ((fault.who,),)
         groups = resolve_groups(wanted, self._available(), self._seen.sample.leader, pick)
@@ -324,13 +314,10 @@ class Conductor:
         """
         if not all(groups):
             return f"no target available: {target_text}"
-        targeted = {name for group in groups[:1] for name in group}
-        left = self._seen.sample.running - self._down() - targeted
-        num_left = sum(map(is_learner, left))
+        num_left = sum(map(is_learner, self._available().difference(groups[0])))
         if num_left < fault.spare:
             return f"only {num_left} learners would keep training, but spare is {fault.spare}"
-        touches = any(not is_learner(name) for group in groups[:1] for name in group)
-        if touches and self._has_standby:
+        if self._has_standby and not all(map(is_learner, groups[0])):
             if not self._seen.sample.in_sync:
                 return "no standby is in sync, and the fleet tolerates only one such fault"
             pending = [record.affected for record in self.records if record.is_pending]
@@ -372,7 +359,7 @@ class Conductor:
 
     def _watch(self) -> None:
         seen = self._seen
-        still_s = seen.sample.at_s - max(seen.merged_at_s, self._zero_s)
+        still_s = seen.sample.at_s - max(seen.merged_at_s, self.zero_s)
         self.longest_without_merging_s = max(self.longest_without_merging_s, still_s)
         for number, name in seen.sample.triggered.items():
             if self.records[number].began_s is None:
@@ -412,7 +399,7 @@ class Conductor:
 
     def _abort_if_due(self) -> list[Action]:
         abort, seen = self.scenario.abort, self._seen
-        still_s = seen.sample.at_s - max(seen.merged_at_s, self._zero_s)
+        still_s = seen.sample.at_s - max(seen.merged_at_s, self.zero_s)
         if still_s > abort.without_merging_s:
             return self.stop(f"the global step has not advanced for {still_s:.0f} s")
         num_learners = sum(is_learner(name) for name in seen.sample.running)

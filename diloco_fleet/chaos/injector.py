@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import ClassVar, Final
+from typing import ClassVar
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
-from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.targets import REST, check_exists
-from diloco_fleet.local.standby import REDIS
+from diloco_fleet.chaos.scenario import OF_REDIS, Fault, Scenario
+from diloco_fleet.chaos.targets import REDIS, REST, check_exists
 from diloco_fleet.report.records import RunMetrics
-
-_OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 
 
 class Injector(ABC):
@@ -69,13 +64,13 @@ class Injector(ABC):
             DilocoError: the injection failed.
         """
 
-    @abstractmethod
     def arm(self, action: Arm) -> None:
         """Arms a fault point, at which a process injects the fault into itself.
 
         Raises:
-            DilocoError: the point cannot be armed.
+            DilocoError: the point cannot be armed. Containers and pods have none.
         """
+        raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
 
     @abstractmethod
     def heal(self, number: int) -> None:
@@ -89,8 +84,7 @@ class Injector(ABC):
     def heal_all(self) -> list[str]:
         """Heals all remaining faults and returns a message for each failure."""
 
-    @abstractmethod
-    def settle(self) -> None:
+    def settle(self) -> None:  # noqa: B027 - a fleet that ran before is left running
         """Stops a fleet that was started for the scenario, and waits for it to exit."""
 
     @abstractmethod
@@ -117,13 +111,8 @@ def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
                 Reason.FAULT_IMPOSSIBLE, f"{where}: injector {injector.name} cannot do it: {why}"
             )
         wanted = list(fault.targets)
-        if fault.fault in _OF_REDIS:
+        if fault.fault in OF_REDIS:
             wanted.append(REDIS)
         for target in wanted:
             if target != REST:
                 check_exists(target, names, where)
-
-
-def injections_at_points(scenario: Scenario, schedule: Sequence[Injection]) -> list[Injection]:
-    """Returns the injections that processes perform on themselves at fault points."""
-    return [injection for injection in schedule if scenario.faults[injection.fault_index].at_point]

@@ -52,15 +52,15 @@ class Figures:
     """
 
     window_s: float
-    goodput: float | None
-    uptime: float | None
-    participation: float | None
-    measured_h: float | None
-    rounds: int | None
-    rounds_lost: int | None
-    leader_changes: int | None
-    tokens: int | None
-    learners: int | None
+    goodput: float | None = None
+    uptime: float | None = None
+    participation: float | None = None
+    measured_h: float | None = None
+    rounds: int | None = None
+    rounds_lost: int | None = None
+    leader_changes: int | None = None
+    tokens: int | None = None
+    learners: int | None = None
     restarts: int
     loss_spikes: int | None = None
 
@@ -87,16 +87,7 @@ def compute_figures(
 ) -> Figures:
     """Computes the figures between two Unix times. Lost rounds are counted over the whole run."""
     if not metrics.rounds and not metrics.steps:
-        return Figures(
-            window_s=end - begin,
-            restarts=restarts,
-            **dict.fromkeys(
-                (
-                    *("goodput", "uptime", "participation", "measured_h", "rounds"),
-                    *("rounds_lost", "leader_changes", "tokens", "learners"),
-                )
-            ),
-        )
+        return Figures(window_s=end - begin, restarts=restarts)
     whole = _report(metrics, num_learners)
     # Include steps that began in the window and ended after it.
     window = (begin, end)
@@ -287,11 +278,10 @@ def check_injection(record: Record, end_s: float) -> Check:
 def _cut_short(record: Record, end_s: float) -> str:
     """Describes a fault that lasted too short a time to count; empty if it lasted enough."""
     fault = record.fault
-    if not fault.at_s or fault.duration_s is None or None in (record.began_s, record.healed_s):
+    began_s, healed_s = record.began_s, record.healed_s
+    if not fault.at_s or fault.duration_s is None or began_s is None or healed_s is None:
         return ""
-    assert record.began_s is not None, "see above"
-    assert record.healed_s is not None, "see above"
-    lasted_s = record.healed_s - record.began_s
+    lasted_s = healed_s - began_s
     planned_s = min(fault.duration_s, end_s - record.injection.at_s)
     if lasted_s >= _LEAST_SHARE * planned_s:
         return ""

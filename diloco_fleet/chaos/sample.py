@@ -69,7 +69,6 @@ class FleetProgress:
         merged_at_s: when the global step last advanced.
         merges: global steps observed.
         contributions: contributions observed per learner.
-        steps: inner steps observed per learner.
         incarnations: newest incarnation observed per learner.
         events: the `scenario.Event` values that the newest sample triggered.
         led: whether a leader has been observed.
@@ -79,7 +78,6 @@ class FleetProgress:
     merged_at_s: float
     merges: int = 0
     contributions: Mapping[str, int] = field(default_factory=dict)
-    steps: Mapping[str, int] = field(default_factory=dict)
     incarnations: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     events: frozenset[str] = frozenset()
     led: bool = False
@@ -100,22 +98,13 @@ def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
     old = before.sample
     if sample.leader is None:
         known = replace(sample, term=old.term, global_step=old.global_step, learners=old.learners)
-        return FleetProgress(
-            sample=known,
-            merged_at_s=before.merged_at_s,
-            merges=before.merges,
-            contributions=before.contributions,
-            steps=before.steps,
-            incarnations=before.incarnations,
-            led=before.led,
-        )
+        return replace(before, sample=known, events=frozenset())
     if not before.led:
         # The leader's counts from before the first sample are not progress.
         return begin(sample)
     new_term = sample.term != old.term
     rose = sample.global_step > old.global_step
-    contributions, steps = dict(before.contributions), dict(before.steps)
-    incarnations = dict(before.incarnations)
+    contributions, incarnations = dict(before.contributions), dict(before.incarnations)
     for name, seen in sample.learners.items():
         last = old.learners.get(name)
         # Each leader counts only the contributions that it accepted itself.
@@ -123,14 +112,11 @@ def advance(before: FleetProgress, sample: Sample) -> FleetProgress:
         gained = seen.accepted - since if seen.accepted >= since else seen.accepted
         contributions[name] = contributions.get(name, 0) + gained
         incarnations[name] = max(incarnations.get(name, seen.incarnation), seen.incarnation)
-        stepped = max(seen.local_step - last.local_step, 0) if last is not None else 0
-        steps[name] = steps.get(name, 0) + stepped
     return FleetProgress(
         sample=sample,
         merged_at_s=sample.at_s if rose else before.merged_at_s,
         merges=before.merges + max(sample.global_step - old.global_step, 0),
         contributions=contributions,
-        steps=steps,
         incarnations=incarnations,
         events=frozenset(_events(old, sample)),
         led=True,

@@ -70,9 +70,9 @@ TERMINATING: Final = frozenset(
 OF_NODES: Final = frozenset({FaultKind.EVICT, FaultKind.DRAIN})
 """Faults that require a cluster with nodes."""
 
-_WITHOUT_TARGET: Final = frozenset(
-    {FaultKind.PARTITION, FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY}
-)
+OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
+
+_WITHOUT_TARGET: Final = OF_REDIS | {FaultKind.PARTITION}
 _FIGURES: Final[Mapping[FaultKind, str]] = MappingProxyType(
     {
         FaultKind.LATENCY: "delay_s",
@@ -290,20 +290,9 @@ class Hypothesis:
     loss_spikes: int | None = None
 
     def __post_init__(self) -> None:
-        for name in ("uptime", "goodput", "participation", "measured_h"):
-            if getattr(self, name) is not None:
-                _check_range("steady", name, getattr(self, name), 0.0, 1.0)
-        for name in (
-            "rounds_lost",
-            "without_merging_s",
-            "leader_changes",
-            "expired",
-            "silent_s",
-            "crashes",
-            "loss_spikes",
-        ):
-            if getattr(self, name) is not None:
-                _check_range("steady", name, getattr(self, name), 0, _LONGEST_S)
+        for name, bound in self.asked.items():
+            is_share = name in {"uptime", "goodput", "participation", "measured_h"}
+            _check_range("steady", name, bound, 0.0, 1.0 if is_share else _LONGEST_S)
         if not self.asked:
             raise _wrong("steady", "no query is given; add one, such as rounds_lost = 0")
 

@@ -80,9 +80,7 @@ def _draw_stepping(
             for begin, end in stepping_intervals(metrics.steps[name])
         ]
         axes.broken_barh(spans, (row - 0.35, 0.7), color=_COLORS[row % len(_COLORS)])
-    axes.set_yticks(range(len(learners)), [plot_text(x) for x in learners], fontsize="x-small")
-    axes.set_ylim(-0.6, max(len(learners), 1) - 0.4)
-    axes.set_ylabel("stepping")
+    _label_rows(axes, "stepping", [plot_text(x) for x in learners])
 
 
 def _draw_faults(axes: Axes, injected: Sequence[Record], result: Result) -> None:
@@ -99,10 +97,7 @@ def _draw_faults(axes: Axes, injected: Sequence[Record], result: Result) -> None
             (row - 0.35, 0.7),
             color="gold",
         )
-    names = [f"{x.fault.fault} {', '.join(x.targets[0])}" for x in injected]
-    axes.set_yticks(range(len(injected)), names, fontsize="x-small")
-    axes.set_ylim(-0.6, max(len(injected), 1) - 0.4)
-    axes.set_ylabel("faults")
+    _label_rows(axes, "faults", [f"{x.fault.fault} {', '.join(x.targets[0])}" for x in injected])
 
 
 def _draw_leader(axes: Axes, result: Result, metrics: RunMetrics) -> None:
@@ -114,6 +109,10 @@ def _draw_leader(axes: Axes, result: Result, metrics: RunMetrics) -> None:
         row = names.index(term.synchronizer)
         span = [(term.time - result.begin, max(end - term.time, 0.0))]
         axes.broken_barh(span, (row - 0.35, 0.7), color=_COLORS[term.term % len(_COLORS)])
+    _label_rows(axes, "leader", names)
+
+
+def _label_rows(axes: Axes, title: str, names: Sequence[str]) -> None:
     axes.set_yticks(range(len(names)), names, fontsize="x-small")
     axes.set_ylim(-0.6, max(len(names), 1) - 0.4)
-    axes.set_ylabel("leader")
+    axes.set_ylabel(title)

@@ -9,6 +9,9 @@ from decoupled_diloco.errors import DilocoError, Reason
 Undoing = Callable[[], None]
 """Undoes one change. It is retried if it fails."""
 
+Keep = Callable[[Undoing], None]
+"""Registers an undo action before the change is made."""
+
 
 class Undo:
     """Undo actions by injection number."""

@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping
+from contextlib import closing, suppress
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Final
 
 import grpc
@@ -34,17 +33,10 @@ class Watch:
     Args:
         addresses: synchronizer addresses by name.
         security: how connections are protected.
-        clock: monotonic, seconds.
     """
 
-    def __init__(
-        self,
-        addresses: Mapping[str, str],
-        security: Security = PLAINTEXT,
-        *,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._clock = clock
+    def __init__(self, addresses: Mapping[str, str], security: Security = PLAINTEXT) -> None:
+        self._addresses, self._security = addresses, security
         self._lock = threading.Lock()
         self._answers: dict[str, tuple[float, Seen]] = {}
         self._stop = threading.Event()
@@ -70,9 +62,16 @@ class Watch:
 
     def answers(self) -> dict[str, Seen]:
         """Returns each synchronizer's latest answer, omitting stale ones."""
-        now = self._clock()
+        now = time.monotonic()
         with self._lock:
             return {n: seen for n, (at_s, seen) in self._answers.items() if now - at_s <= STALE_S}
+
+    def sync_interval(self) -> int | None:
+        """Asks the synchronizers for the configured H. Returns None if none answers."""
+        client = StatusClient(",".join(self._addresses.values()), self._security)
+        with closing(client), suppress(DilocoError):
+            return client.sync_interval()
+        return None
 
     def _look(self, name: str, client: StatusClient) -> None:
         while not self._stop.wait(LOOK_S):
@@ -80,62 +79,19 @@ class Watch:
             with suppress(DilocoError, ValueError, grpc.FutureCancelledError):
                 [seen] = client.look()
                 with self._lock:
-                    self._answers[name] = (self._clock(), seen)
+                    self._answers[name] = (time.monotonic(), seen)
 
 
-def ask_sync_interval(addresses: Iterable[str], security: Security) -> int | None:
-    """Asks the synchronizers for the configured H. Returns None if none answers.
-
-    Args:
-        addresses: the synchronizers' addresses.
-        security: see `Watch`.
-    """
-    client = StatusClient(",".join(addresses), security)
-    try:
-        return client.sync_interval()
-    except DilocoError:
-        return None
-    finally:
-        client.close()
-
-
-def make_sample(
-    answers: Mapping[str, Seen],
-    *,
-    at_s: float,
-    running: Sequence[str],
-    restarts: Mapping[str, int] = MappingProxyType({}),
-    triggered: Mapping[int, str] = MappingProxyType({}),
-    ended: str = "",
-    nodes: Mapping[str, str] = MappingProxyType({}),
-) -> Sample:
-    """Builds a sample from the synchronizers' answers and the injector's process state.
-
-    Args:
-        answers: the synchronizers' answers by name.
-        at_s: the time of the sample.
-        running: names of the running processes.
-        restarts: see `Sample`.
-        triggered: see `Sample`.
-        ended: see `Sample`.
-        nodes: see `Sample`.
-    """
+def with_answers(sample: Sample, answers: Mapping[str, Seen]) -> Sample:
+    """Adds the synchronizers' answers, by name, to an injector's sample of its processes."""
     leading = find_leader(list(answers.values()))
     name = next((name for name, seen in answers.items() if seen is leading), None)
-    leaderless = Sample(
-        at_s=at_s,
-        running=frozenset(running),
-        restarts=restarts,
-        triggered=triggered,
-        ended=ended,
-        nodes=nodes,
-    )
     if leading is None or leading.status is None or name is None:
-        return leaderless
+        return sample
     status = leading.status
     statuses = [seen.status for seen in answers.values() if seen.status is not None]
     return replace(
-        leaderless,
+        sample,
         leader=name,
         term=leading.term,
         global_step=status.global_step,

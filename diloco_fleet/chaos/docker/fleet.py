@@ -140,9 +140,7 @@ class ComposedFleet:
             UsageError: TARGET_NOT_FOUND if a port is not published.
         """
         addresses = {}
-        for name in self._places:
-            if not name.startswith("synchronizer"):
-                continue
+        for name in filter(is_synchronizer, self._places):
             container = self.container(name)
             ports = container.attrs["NetworkSettings"].get("Ports") or {}
             # It may publish its status page, too.

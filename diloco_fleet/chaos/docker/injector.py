@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists, setting
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links
 from diloco_fleet.chaos.docker.partition import Partitions, networks_of
@@ -26,7 +26,7 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, is_learner, possible_targets
 from diloco_fleet.chaos.undo import Undo
-from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
+from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -112,7 +112,6 @@ class DockerInjector(Injector):
         security: Security = PLAINTEXT,
     ) -> None:
         self._security = security
-        self._client = client
         self._host = host if host is not None else Host()
         self._links = Links(self._host) if links is None else links
         self._fleet = ComposedFleet(client, project)
@@ -122,7 +121,6 @@ class DockerInjector(Injector):
         self._stack.callback(client.close)
         self._looked_at_s = 0.0
         self._running: list[str] = []
-        self._addresses: dict[str, str] = {}
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
@@ -179,8 +177,7 @@ class DockerInjector(Injector):
 
     def __enter__(self) -> DockerInjector:
         try:
-            self._addresses = self._fleet.addresses()
-            self._watch = self._stack.enter_context(Watch(self._addresses, self._security))
+            self._watch = self._stack.enter_context(Watch(self._fleet.addresses(), self._security))
         except BaseException:
             self._stack.close()
             raise
@@ -198,14 +195,13 @@ class DockerInjector(Injector):
             self._running, self._restarts = self._fleet.running(), self._fleet.restarts()
             self._ids = self._fleet.learner_ids()
             self._looked_at_s = now
-        sample = make_sample(
-            self._watch.answers(),
+        sample = Sample(
             at_s=now,
-            running=self._running,
+            running=frozenset(self._running),
             restarts=self._restarts,
             ended="" if any(map(is_learner, self._running)) else _ALL_ENDED,
         )
-        return with_names(sample, self._ids)
+        return with_names(with_answers(sample, self._watch.answers()), self._ids)
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
@@ -232,10 +228,6 @@ class DockerInjector(Injector):
             for name in names:
                 self._disturb(action.number, action.fault, name)
 
-    def arm(self, action: Arm) -> None:
-        """Always raises, because containers have no fault points. See `refusal`."""
-        raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
-
     def heal(self, number: int) -> None:
         """See `Injector.heal`."""
         self._undo.heal(number)
@@ -245,16 +237,13 @@ class DockerInjector(Injector):
         """See `Injector.heal_all`."""
         return self._undo.heal_all()
 
-    def settle(self) -> None:
-        """Leaves the fleet running."""
-
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
         return self._fleet.metrics()
 
     def sync_interval(self) -> int | None:
         """See `Injector.sync_interval`."""
-        return ask_sync_interval(self._addresses.values(), self._security)
+        return self._watch.sync_interval()
 
     def _start_redis(self) -> None:
         call_engine(self._fleet.container(REDIS).start, REDIS)

@@ -8,9 +8,9 @@ import select
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.host import Host
@@ -18,7 +18,7 @@ from diloco_fleet.chaos.network import packet_delay
 from diloco_fleet.chaos.network.packet_delay import READY, make_rules, remove_rules
 from diloco_fleet.chaos.network.packet_queue import QUEUE_PACKETS
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from diloco_fleet.chaos.undo import Undoing
+from diloco_fleet.chaos.undo import Keep
 
 _BURST: Final = ("burst", "32kb", "latency", "400ms")
 _LINK: Final = re.compile(r"^(\d+): ([^@:\s]+)@if(\d+):", re.MULTILINE)
@@ -31,10 +31,7 @@ _END_S: Final = 30.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkedContainer:
-    """A container whose links are disturbed.
-
-    Attributes:: the container's name in the scenario.
-    """
+    """A container whose links are disturbed. ``name`` is its name in the scenario."""
 
     name: str
     container_id: str
@@ -54,21 +51,6 @@ class VethPair:
     outside: str
 
 
-class Held(Protocol):
-    """Delays or drops packets in user space; see `PacketDelay`."""
-
-    problem: str
-
-    def begin(self) -> None:
-        """Starts holding packets."""
-
-    def end(self) -> None:
-        """Stops holding packets. It is retried if it fails."""
-
-
-Hold = Callable[[Host, LinkedContainer, Sequence[VethPair], Fault], Held]
-
-
 class Links:
     """Disturbs the links of containers and registers the undo actions.
 
@@ -77,10 +59,10 @@ class Links:
         hold: holds packets in user space if the kernel lacks netem.
     """
 
-    def __init__(self, host: Host, hold: Hold | None = None) -> None:
+    def __init__(self, host: Host, hold: type[PacketDelay] | None = None) -> None:
         self._host = host
-        self._hold: Hold = PacketDelay if hold is None else hold
-        self._held: dict[int, list[Held]] = {}
+        self._hold = hold or PacketDelay
+        self._held: dict[int, list[PacketDelay]] = {}
 
     def refusal(self, fault: Fault) -> str:
         """Returns why the fault cannot be applied to a link; empty if it can."""
@@ -91,13 +73,7 @@ class Links:
         same = other.partition(":")[0] == why.partition(":")[0]
         return f"{why}; {other}" if other and not same else other
 
-    def disturb(
-        self,
-        number: int,
-        fault: Fault,
-        container: LinkedContainer,
-        keep: Callable[[Undoing], None],
-    ) -> None:
+    def disturb(self, number: int, fault: Fault, container: LinkedContainer, keep: Keep) -> None:
         """Disturbs every link of a container.
 
         Args:
@@ -156,7 +132,7 @@ class Links:
         prefix: Sequence[str],
         device: str,
         how: Sequence[str],
-        keep: Callable[[Undoing], None],
+        keep: Keep,
     ) -> None:
         def is_shaped() -> bool:
             try:
@@ -250,21 +226,17 @@ class PacketDelay:
             return
         if process.returncode is None and process.poll() is not None:
             self.problem = f"packets of {self._name} were not held to the end: {self._last_error()}"
-        self._end(process)
+        try:
+            process.communicate(timeout=_END_S)  # closes its standard input
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.communicate()
         # A killed process could not remove its own rules.
         queue = self._output.partition(b"\n")[0]
         if process.returncode != 0 and queue.isdigit():
             rules = make_rules(int(queue), self._devices, both=self._both, ipv6=self._ipv6)
             remove_rules(self._host, rules)
         self.process = None
-
-    @staticmethod
-    def _end(process: subprocess.Popen[bytes]) -> None:
-        try:
-            process.communicate(timeout=_END_S)  # closes its standard input
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.communicate()
 
     def _last_error(self) -> str:
         assert self.process is not None, "it was started"

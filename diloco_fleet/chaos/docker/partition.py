@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from diloco_fleet.chaos.docker.fleet import ComposedFleet, call_engine, exists
-from diloco_fleet.chaos.undo import Undoing
+from diloco_fleet.chaos.undo import Keep
 
 if TYPE_CHECKING:
     from docker.client import DockerClient
     from docker.models.containers import Container
     from docker.models.networks import Network
-
-Keep = Callable[[Undoing], None]
-"""Registers an undo action before the change is made."""
 
 
 def networks_of(container: Container) -> dict[str, dict[str, Any]]:
@@ -95,17 +93,11 @@ class Partitions:
         keep(lambda: call_engine(network.remove, name))
         for member, names in aliases.items():
             container = self._fleet.container(member)
-            keep(self._leaving(network, container))
-            call_engine(
-                lambda container=container, names=names: network.connect(container, aliases=names),
-                member,
-            )
+            keep(partial(self._leave, network, container))
+            call_engine(partial(network.connect, container, aliases=names), member)
 
     @staticmethod
-    def _leaving(network: Network, container: Container) -> Undoing:
-        def leave() -> None:
-            # The network does not list a stopped container, which would still refer to it.
-            if exists(container) and network.name in networks_of(container):
-                call_engine(lambda: network.disconnect(container, force=True), str(container.name))
-
-        return leave
+    def _leave(network: Network, container: Container) -> None:
+        # The network does not list a stopped container, which would still refer to it.
+        if exists(container) and network.name in networks_of(container):
+            call_engine(lambda: network.disconnect(container, force=True), str(container.name))

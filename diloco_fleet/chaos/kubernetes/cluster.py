@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from diloco_fleet.chaos.kubernetes.errors import call_cluster, command_not_run
+from diloco_fleet.chaos.kubernetes.errors import cluster_errors, command_not_run
 from diloco_fleet.chaos.kubernetes.forward import Tunnel
 
 Object = dict[str, Any]
@@ -271,11 +271,9 @@ class Cluster:
         Raises:
             DilocoError: TARGET_NOT_FOUND also if the container is not running.
         """
-        from kubernetes import client, stream
+        from kubernetes import stream
 
-        core = client.CoreV1Api(self._connect())
-
-        def run() -> tuple[int | None, str]:
+        with self._streaming_to(pod) as core:
             connection = stream.stream(
                 core.connect_get_namespaced_pod_exec,
                 pod,
@@ -305,30 +303,24 @@ class Cluster:
                 connection.sock.shutdown()
             return _exit_code(end, pod), output.decode(errors="replace")
 
-        try:
-            result: tuple[int | None, str] = call_cluster(run, self._in_context(f"pod {pod}"))
-            return result
-        finally:
-            core.api_client.close()
-
     def dial(self, pod: str, port: int) -> Tunnel:
         """Returns a connection to a port of a pod, as ``kubectl port-forward`` makes them."""
-        from kubernetes import client, stream
+        from kubernetes import stream
 
-        core = client.CoreV1Api(self._connect())
-        forward = core.connect_get_namespaced_pod_portforward
-
-        def run() -> Tunnel:
+        with self._streaming_to(pod) as core:
+            forward = core.connect_get_namespaced_pod_portforward
             opened = stream.stream(
                 forward, pod, self.namespace, ports=str(port), _preload_content=False
             )
             return Tunnel(opened.sock)
 
-        try:
-            result: Tunnel = call_cluster(run, self._in_context(f"pod {pod}"))
-            return result
-        finally:
-            core.api_client.close()
+    @contextmanager
+    def _streaming_to(self, pod: str) -> Iterator[Any]:
+        """Yields the core API on a client of its own."""
+        from kubernetes import client
+
+        with closing(self._connect()) as own, cluster_errors(self._in_context(f"pod {pod}")):
+            yield client.CoreV1Api(own)
 
     # -- calls ------------------------------------------------------------------------------------
 
@@ -343,10 +335,8 @@ class Cluster:
     def _one(
         self, what: str, method: Callable[..., Any], *args: object, **kwargs: object
     ) -> Object:
-        answer = call_cluster(
-            lambda: method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S),
-            self._in_context(what),
-        )
+        with cluster_errors(self._in_context(what)):
+            answer = method(*args, **kwargs, _preload_content=False, _request_timeout=_CALL_S)
         found: Object = json.loads(answer.data)
         return found
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import Any, Final
 
@@ -35,8 +36,9 @@ class HeldUpError(DilocoError):
     """A disruption budget does not allow it now."""
 
 
-def call_cluster(work: Callable[[], Any], what: str) -> Any:  # noqa: ANN401 - whatever it answers
-    """Calls the cluster and translates its errors.
+@contextmanager
+def cluster_errors(what: str) -> Iterator[None]:
+    """Translates the errors of calls to the cluster.
 
     Raises:
         ConflictError: for a conflict.
@@ -47,7 +49,7 @@ def call_cluster(work: Callable[[], Any], what: str) -> Any:  # noqa: ANN401 - w
     from kubernetes.client.exceptions import ApiException
 
     try:
-        return work()
+        yield
     except ApiException as error:
         raise _translate(error, what) from error
     except (urllib3.exceptions.HTTPError, OSError) as error:

@@ -21,8 +21,9 @@ from diloco_fleet.chaos.kubernetes import packet_filter
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.errors import ConflictError
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet, is_over, main_container, role_of
-from diloco_fleet.chaos.kubernetes.partition import Keep, Separation
+from diloco_fleet.chaos.kubernetes.partition import Separation
 from diloco_fleet.chaos.targets import REDIS, is_shard
+from diloco_fleet.chaos.undo import Keep
 from diloco_fleet.run_files import is_synchronizer
 
 _PREFIX: Final = "chaos-filter-"

@@ -8,7 +8,6 @@ import ssl
 import threading
 from collections.abc import Callable
 from contextlib import closing, suppress
-from types import TracebackType
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError
@@ -103,12 +102,7 @@ class Forward:
         threading.Thread(target=self._accept, name=f"to-{self._name}", daemon=True).start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         with self._lock:
             self._closed = True
             for connection in self._near:

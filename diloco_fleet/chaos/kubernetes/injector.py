@@ -15,7 +15,7 @@ from typing import ClassVar, Final
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from diloco_fleet.admin.status import Seen
-from diloco_fleet.chaos.conductor import Arm, Begin
+from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.filters import FilterBarrier
@@ -30,7 +30,7 @@ from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import TERMINATING, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, possible_targets
 from diloco_fleet.chaos.undo import Undo
-from diloco_fleet.chaos.watch import Watch, ask_sync_interval, make_sample
+from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.run_files import is_synchronizer
 
@@ -102,7 +102,6 @@ class KubernetesInjector(Injector):
         self._security = security
         self._undo = Undo()
         self._stack = ExitStack()
-        self._addresses: dict[str, str] = {}
         self._ids: dict[str, str] = {}
         self._has_ended = False
         self._tried_at_s = 0.0
@@ -188,20 +187,20 @@ class KubernetesInjector(Injector):
                     f"the fleet has {len(synchronizers)} synchronizers, and --address names "
                     f"{len(self._given)}; give one each, in their order",
                 )
-            for index, name in enumerate(synchronizers):
-                if self._given:
-                    self._addresses[name] = self._given[index]
-                else:
-                    pod, port = self._fleet.stable_pod(name), self._fleet.port(name)
-                    forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
-                    self._addresses[name] = self._stack.enter_context(forward).address
-            watch = Watch(self._addresses, self._security)
+            addresses = self._given or [self._forward(name) for name in synchronizers]
+            watch = Watch(dict(zip(synchronizers, addresses, strict=True)), self._security)
             self._watch = self._stack.enter_context(watch)
         except BaseException:
             self._stack.close()
             raise
         self._stack.callback(self.heal_all)
         return self
+
+    def _forward(self, name: str) -> str:
+        """Returns the address of a local port that leads to a synchronizer."""
+        pod, port = self._fleet.stable_pod(name), self._fleet.port(name)
+        forward = Forward(partial(self._fleet.cluster(name).dial, pod, port), name)
+        return self._stack.enter_context(forward).address
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
@@ -213,17 +212,14 @@ class KubernetesInjector(Injector):
         if now - self._tried_at_s > _LOOK_S:
             self._tried_at_s = now
             self._refresh(now, answers.values())
-        sample = with_names(
-            make_sample(
-                answers,
-                at_s=now,
-                running=self._fleet.running(),
-                restarts=self._fleet.restarts(),
-                ended=_ALL_ENDED if self._has_ended else "",
-                nodes=self._fleet.nodes(),
-            ),
-            self._ids,
+        sample = Sample(
+            at_s=now,
+            running=frozenset(self._fleet.running()),
+            restarts=self._fleet.restarts(),
+            ended=_ALL_ENDED if self._has_ended else "",
+            nodes=self._fleet.nodes(),
         )
+        sample = with_names(with_answers(sample, answers), self._ids)
         self._partitions.watch(sample)
         return sample
 
@@ -292,10 +288,6 @@ class KubernetesInjector(Injector):
                 with may_be_gone():
                     act(cluster, pod)
 
-    def arm(self, action: Arm) -> None:
-        """Always raises, because pods have no fault points. See `refusal`."""
-        raise DilocoError(Reason.FAULT_IMPOSSIBLE, self.refusal(action.fault))
-
     def heal(self, number: int) -> None:
         """See `Injector.heal`."""
         self._undo.heal(number)
@@ -312,9 +304,6 @@ class KubernetesInjector(Injector):
 
     # -- afterwards -------------------------------------------------------------------------------
 
-    def settle(self) -> None:
-        """Leaves the fleet running."""
-
     def metrics(self) -> RunMetrics:
         """See `Injector.metrics`."""
         self._fleet.collect(self._fleet.names())
@@ -322,7 +311,7 @@ class KubernetesInjector(Injector):
 
     def sync_interval(self) -> int | None:
         """See `Injector.sync_interval`."""
-        return ask_sync_interval(self._addresses.values(), self._security)
+        return self._watch.sync_interval()
 
 
 def _terminate_pod(kind: FaultKind, cluster: Cluster, pod: Object) -> None:

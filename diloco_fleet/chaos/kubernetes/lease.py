@@ -53,13 +53,9 @@ def lock_namespace(
     """
     holder = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
     lease = _acquire(cluster, holder, echo, sleep)
-    renewal = _Renewal(cluster, lease, lost)
-    renewal.start()
-    try:
+    with _Renewal(cluster, lease, lost):
         clear_up(cluster, echo)
         yield
-    finally:
-        renewal.stop()
 
 
 def clear_up(cluster: Cluster, echo: Callable[[str], None]) -> None:
@@ -158,12 +154,11 @@ class _Renewal:
             for name, work in (("renewal", self._renew), ("watch", self._watch))
         ]
 
-    def start(self) -> None:
-        """Starts both threads."""
+    def __enter__(self) -> None:
         for thread in self._threads:
             thread.start()
 
-    def stop(self) -> None:
+    def __exit__(self, *_: object) -> None:
         """Stops both threads and deletes the Lease if we still hold it."""
         self._stop.set()
         for thread in self._threads:

@@ -7,9 +7,10 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.errors import HeldUpError
-from diloco_fleet.chaos.kubernetes.partition import MARK, Keep
+from diloco_fleet.chaos.kubernetes.partition import MARK
+from diloco_fleet.chaos.undo import Keep
 
 CORDONED: Final = f"{MARK}/cordoned"
 """Label of a node that an experiment has cordoned.
@@ -46,13 +47,9 @@ class Drains:
             if node["spec"].get("unschedulable"):
                 continue  # We did not cordon it, so we must not uncordon it.
             keep(partial(uncordon, self._cluster, name))
-            self._cluster.patch_node(
-                name,
-                {
-                    "metadata": {"labels": {CORDONED: self._cluster.namespace}},
-                    "spec": {"unschedulable": True},
-                },
-            )
+            labels = {CORDONED: self._cluster.namespace}
+            patch = {"metadata": {"labels": labels}, "spec": {"unschedulable": True}}
+            self._cluster.patch_node(name, patch)
         keep(lambda: self._end(number))
         self._waiting[number] = list(pods)
         self.retry_evictions()
@@ -95,8 +92,5 @@ def uncordon(cluster: Cluster, name: str) -> None:
         DilocoError: the cluster rejected the change.
     """
     patch = {"metadata": {"labels": {CORDONED: None}}, "spec": {"unschedulable": None}}
-    try:
+    with may_be_gone():
         cluster.patch_node(name, patch)
-    except DilocoError as error:
-        if error.reason is not Reason.TARGET_NOT_FOUND:
-            raise

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -11,16 +11,13 @@ from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.targets import is_learner
-from diloco_fleet.chaos.undo import Undoing
+from diloco_fleet.chaos.undo import Keep
 
 MARK: Final = "chaos.decoupled-diloco.org"
 """Prefix of every label that an experiment sets."""
 
 _GRACE_S: Final = 5.0
 """Time that a barrier may take to become effective."""
-
-Keep = Callable[[Undoing], None]
-"""Registers an undo action before the change is made."""
 
 
 @dataclass(slots=True, kw_only=True)

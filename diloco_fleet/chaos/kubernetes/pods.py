@@ -6,10 +6,11 @@ from itertools import pairwise
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
+from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, may_be_gone
 from diloco_fleet.chaos.kubernetes.fleet import main_container, role_of
-from diloco_fleet.chaos.kubernetes.partition import MARK, Keep
+from diloco_fleet.chaos.kubernetes.partition import MARK
 from diloco_fleet.chaos.targets import LEARNER
+from diloco_fleet.chaos.undo import Keep
 
 FROZEN: Final = f"{MARK}/frozen"
 """Label of a pod whose process is frozen."""
@@ -108,11 +109,8 @@ def thaw(cluster: Cluster, name: str) -> None:
     Raises:
         DilocoError: the process cannot be resumed.
     """
-    try:
+    with may_be_gone():
         signal_pod(cluster, cluster.pod(name), "CONT")
-    except DilocoError as error:
-        if error.reason is not Reason.TARGET_NOT_FOUND:
-            raise
     cluster.mark_pod(name, {FROZEN: None})
 
 
@@ -126,12 +124,8 @@ def scale_away(cluster: Cluster, workload: str, pod: Object, keep: Keep) -> None
     cluster.patch_stateful_set(
         workload, {"metadata": {"labels": {SCALED: "1"}}, "spec": {"replicas": 0}}
     )
-    try:
+    with may_be_gone():  # The StatefulSet controller may delete the pod first.
         cluster.delete_pod(pod, grace_s=0)
-    except DilocoError as error:
-        # The StatefulSet controller deleted the pod first.
-        if error.reason is not Reason.TARGET_NOT_FOUND:
-            raise
 
 
 def scale_back(cluster: Cluster, workload: str) -> None:

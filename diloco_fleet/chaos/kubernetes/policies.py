@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object
 from diloco_fleet.chaos.kubernetes.fleet import KubernetesFleet
-from diloco_fleet.chaos.kubernetes.partition import MARK, Keep, Separation
+from diloco_fleet.chaos.kubernetes.partition import MARK, Separation
+from diloco_fleet.chaos.undo import Keep
 
 CUT: Final = f"{MARK}/cut"
 """Label of a partitioned pod. Its value is the injection's number."""

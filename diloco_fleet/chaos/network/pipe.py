@@ -27,10 +27,10 @@ class Direction:
     """The delay, rate and hold that apply to one direction of a link.
 
     Attributes:
-        delay_s: shared rate of all connections; None for no limit.
-        bytes_per_s: whether all bytes are held back until the link is healed.
-        held: bytes delivered so far.
-        num_bytes: bytes that have got through.
+        delay_s: time from a byte's arrival to its departure.
+        bytes_per_s: shared rate of all connections; None for no limit.
+        held: whether all bytes are held back until the link is healed.
+        num_bytes: bytes delivered so far.
         changed: set, and replaced, whenever the above changes.
     """
 
@@ -41,9 +41,10 @@ class Direction:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     _free_at: float = 0.0
 
-    def set(self, *, delay_s: float, bytes_per_s: float | None, held: bool) -> None:
-        """Changes the settings, including for bytes in flight."""
-        self.delay_s, self.bytes_per_s, self.held = delay_s, bytes_per_s, held
+    def set(self, **changes: float | None) -> None:
+        """Changes the delay, rate or hold, including for bytes in flight."""
+        for name, value in changes.items():
+            setattr(self, name, value)
         self._free_at = 0.0
         self.changed.set()
         self.changed = asyncio.Event()
@@ -64,8 +65,8 @@ class Direction:
         """Waits until bytes that arrived at a time may depart.
 
         Args:
-            arrived: the number of bytes; 0 for the end of the stream.
-            num_bytes: how many; 0 for the end of the stream.
+            arrived: their arrival, in the loop's time.
+            num_bytes: the number of bytes; 0 for the end of the stream.
         """
         loop = asyncio.get_running_loop()
         while self.held or (wait_s := arrived + self.delay_s - loop.time()) > 0.0:

@@ -25,7 +25,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from enum import StrEnum
-from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -132,7 +131,7 @@ class ProxiedLink:
         """
         if bytes_per_s is not None and not 0.0 < bytes_per_s < math.inf:
             raise UsageError(Reason.CONFIG_INVALID, f"rate is {bytes_per_s}; bytes/s, above 0")
-        self._call(lambda: self._core.change(way, rate=(bytes_per_s,)))
+        self._call(lambda: self._core.change(way, bytes_per_s=bytes_per_s))
 
     def reserve(self, pid: Callable[[], int | None]) -> None:
         """Resets new connections unless they come from the process that ``pid`` then returns."""
@@ -181,24 +180,12 @@ class _LinkCore:
 
     def heal(self) -> None:
         self._broken = False
-        for direction in self._ways.values():
-            direction.set(delay_s=0.0, bytes_per_s=None, held=False)
+        self.change(None, delay_s=0.0, bytes_per_s=None, held=False)
 
-    def change(
-        self,
-        way: Way | None,
-        *,
-        delay_s: float | None = None,
-        rate: tuple[float | None] | None = None,
-        held: bool | None = None,
-    ) -> None:
-        """Changes the given settings in one direction or both."""
+    def change(self, way: Way | None, **changes: float | None) -> None:
+        """Changes the given settings of `Direction` in one direction or both."""
         for direction in self._ways.values() if way is None else [self._ways[way]]:
-            direction.set(
-                delay_s=direction.delay_s if delay_s is None else delay_s,
-                bytes_per_s=direction.bytes_per_s if rate is None else rate[0],
-                held=direction.held if held is None else held,
-            )
+            direction.set(**changes)
 
     def state(self) -> LinkState:
         return LinkState(
@@ -294,12 +281,7 @@ class Proxies:
         self._thread.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._call.wait(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(_CALL_S)

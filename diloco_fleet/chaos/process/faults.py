@@ -156,7 +156,7 @@ class ProcessFaults:
         self._undo.add(action.number, lambda: wiring.heal(action.number))
         if fault.fault is FaultKind.PARTITION:
             one, other = action.groups
-            links = [link for a in one for b in other for link, _ in wiring.between(a, b)]
+            links = [link for a in one for b in other for link in wiring.between(a, b)]
             if not links:
                 raise DilocoError(Reason.FAULT_IMPOSSIBLE, _NO_LINK)
             wiring.disturb(action.number, links, lambda link: link.cut(CutKind.BLACKHOLE))

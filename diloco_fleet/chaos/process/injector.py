@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import time
-from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import ClassVar, Final
 from decoupled_diloco.errors import Reason, UsageError
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
-from diloco_fleet.chaos.injector import Injector, injections_at_points
+from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.process.faults import (
     ProcessFaults,
     ProcessFleet,
@@ -30,10 +29,10 @@ from diloco_fleet.chaos.process.skew import with_true_times
 from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Scenario
 from diloco_fleet.chaos.schedule import Injection
-from diloco_fleet.chaos.watch import Watch, make_sample
+from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
-from diloco_fleet.local.settings import resolve
+from diloco_fleet.local.settings import Resolved, resolve
 from diloco_fleet.local.standby import REDIS, find_redis_server
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.local.user_command import describe_command
@@ -56,6 +55,8 @@ class _Processes(Injector):
     """Common base of the injectors for a new and a running fleet."""
 
     name: ClassVar[str] = "process"
+    _fleet: ProcessFleet
+    _resolved: Resolved
 
     def __init__(self) -> None:
         self._stack = ExitStack()
@@ -63,11 +64,6 @@ class _Processes(Injector):
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
-
-    @property
-    @abstractmethod
-    def _fleet(self) -> ProcessFleet:
-        """The fleet, once it runs."""
 
     def _enter(self, faults: ProcessFaults, addresses: Mapping[str, str]) -> None:
         """Starts watching the fleet. On exit, remaining faults are healed first."""
@@ -78,19 +74,14 @@ class _Processes(Injector):
     def look(self) -> Sample:
         """See `Injector.look`."""
         pids = self._fleet.pids()
-        sample = make_sample(
-            self._watch.answers(),
+        sample = Sample(
             at_s=time.monotonic(),
-            running=[name for name, pid in pids.items() if pid is not None],
+            running=frozenset(name for name, pid in pids.items() if pid is not None),
             restarts=self._fleet.restarts(),
             triggered=self._points.triggered() if self._points is not None else {},
             ended=self._fleet.ended,
         )
-        self._note(sample)
-        return sample
-
-    def _note(self, sample: Sample) -> None:
-        """Hook that receives every sample."""
+        return with_answers(sample, self._watch.answers())
 
     def begin(self, action: Begin) -> None:
         """See `Injector.begin`."""
@@ -113,6 +104,10 @@ class _Processes(Injector):
         metrics = read_metrics(self._fleet.files.metrics)
         return metrics if self._points is None else with_true_times(metrics, self._points.skews())
 
+    def sync_interval(self) -> int:
+        """See `Injector.sync_interval`."""
+        return self._resolved.run.value.sync_interval
+
 
 class ProcessInjector(_Processes):
     """Starts the fleet that a scenario asks for.
@@ -129,6 +124,8 @@ class ProcessInjector(_Processes):
     Raises:
         UsageError: the scenario's settings are invalid, or a program is missing.
     """
+
+    _fleet: OwnFleet
 
     def __init__(
         self,
@@ -151,12 +148,6 @@ class ProcessInjector(_Processes):
         run_id = re.sub(r"[^\w.-]+", "-", root.name)
         self._resolved = resolve_shape(scenario.fleet, run_id, environ, command)
         self._environ = environ
-        self._own: OwnFleet | None = None
-
-    @property
-    def _fleet(self) -> OwnFleet:
-        assert self._own is not None, "entered"
-        return self._own
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
@@ -196,7 +187,7 @@ class ProcessInjector(_Processes):
 
     def _start(self) -> None:
         kinds = {fault.fault for fault in self._scenario.faults}
-        at_points = injections_at_points(self._scenario, self._schedule)
+        at_points = [x for x in self._schedule if self._scenario.faults[x.fault_index].at_point]
 
         def script(files: RunFiles) -> dict[str, str]:
             if not at_points and FaultKind.CLOCK_SKEW not in kinds:
@@ -204,37 +195,36 @@ class ProcessInjector(_Processes):
             self._points = PointFaults(files.root / "faults", self._scenario, at_points)
             return self._points.environment()
 
-        self._own = OwnFleet(
+        self._fleet = OwnFleet(
             self._root,
             self._resolved,
             faults=script,
             disks=FaultKind.DISK_FULL in kinds,
             echo=self._echo,
         )
-        self._stack.callback(self._own.close)
+        self._stack.callback(self._fleet.close)
         if self._resolved.command:
-            for line in describe_command(self._own.files, self._environ):
+            for line in describe_command(self._fleet.files, self._environ):
                 self._echo(line)
-        plan = self._own.plan
+        plan = self._fleet.plan
         faults = ProcessFaults(
-            self._own,
-            self._own.wiring,
+            self._fleet,
+            self._fleet.wiring,
             self._points,
             plan.redis.url if plan.redis is not None else "",
         )
         names = [spec.name for spec in plan.synchronizers]
         self._enter(faults, dict(zip(names, plan.addresses, strict=True)))
 
-    def _note(self, sample: Sample) -> None:
-        self._fleet.note_leader(sample.leader)
+    def look(self) -> Sample:
+        """See `Injector.look`."""
+        sample = super().look()
+        self._fleet.leader = sample.leader
+        return sample
 
     def settle(self) -> None:
         """See `Injector.settle`."""
         self._fleet.drain(self._times_asked)
-
-    def sync_interval(self) -> int:
-        """See `Injector.sync_interval`."""
-        return self._resolved.run.value.sync_interval
 
 
 class RunningFleet:
@@ -308,14 +298,12 @@ class AttachedInjector(_Processes):
         UsageError: RUN_NOT_FOUND if no fleet is running there, CONFIG_INVALID for its settings.
     """
 
+    _fleet: RunningFleet
+
     def __init__(self, files: RunFiles) -> None:
         super().__init__()
-        self._running = RunningFleet(files)
+        self._fleet = RunningFleet(files)
         self._resolved = resolve({}, {}, files.config, default_run_id=files.root.name)
-
-    @property
-    def _fleet(self) -> RunningFleet:
-        return self._running
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""
@@ -324,7 +312,7 @@ class AttachedInjector(_Processes):
         if fault.fault in {FaultKind.KILL, FaultKind.RESTART} and not self._comes_back(fault):
             restart = self._resolved.fleet.value.restart
             return f"the target would not be restarted: the fleet runs with --restart {restart}"
-        return no_such_fault_because(fault, attached=True) or self._running.out_of_reach()
+        return no_such_fault_because(fault, attached=True) or self._fleet.out_of_reach()
 
     def _comes_back(self, fault: Fault) -> bool:
         restart = Restart(self._resolved.fleet.value.restart)
@@ -333,27 +321,20 @@ class AttachedInjector(_Processes):
 
     def names(self) -> frozenset[str]:
         """See `Injector.names`."""
-        return frozenset(self._running.pids())
+        return frozenset(self._fleet.pids())
 
     def __enter__(self) -> AttachedInjector:
-        names = [name for name in self._running.pids() if is_synchronizer(name)]
-        addresses = self._running.address.split(",")
-        faults = ProcessFaults(self._running, None, None, self._redis_url())
+        names = [name for name in self._fleet.pids() if is_synchronizer(name)]
+        addresses = self._fleet.address.split(",")
+        faults = ProcessFaults(self._fleet, None, None, self._redis_url())
         self._enter(faults, dict(zip(names, addresses, strict=True)))
         return self
 
     def _redis_url(self) -> str:
         """Returns the URL of the Redis that the fleet started; empty if it started none."""
         try:
-            lines = self._running.files.redis_config.read_text(encoding="utf-8").splitlines()
+            lines = self._fleet.files.redis_config.read_text(encoding="utf-8").splitlines()
         except OSError:
             return ""
         values = dict(line.partition(" ")[::2] for line in lines)
         return f"redis://:{values['requirepass']}@{values['bind']}:{values['port']}"
-
-    def settle(self) -> None:
-        """Leaves the fleet running."""
-
-    def sync_interval(self) -> int:
-        """See `Injector.sync_interval`."""
-        return self._resolved.run.value.sync_interval

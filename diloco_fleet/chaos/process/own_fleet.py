@@ -121,6 +121,9 @@ class OwnFleet:
         disks: whether to put the stores on small temporary disks.
         echo: prints a line for the user.
 
+    Attributes:
+        leader: the leader's name, which determines the shutdown order. The caller sets it.
+
     Raises:
         UsageError: as ``diloco run`` does.
     """
@@ -150,7 +153,7 @@ class OwnFleet:
             if disks:
                 for index in range(len(self.plan.synchronizers)):
                     self._disks.mount(files.store_of(index))
-        self._leader: str | None = None
+        self.leader: str | None = None
         try:
             self._stack.enter_context(hold_run(files))
             self.wiring = Wiring(self._stack.enter_context(Proxies()), self.plan)
@@ -184,7 +187,7 @@ class OwnFleet:
             journal=self._journal,
             is_complete=lambda: False,
             redis=plan.redis.process if plan.redis is not None else None,
-            leader=lambda: self._leader,
+            leader=lambda: self.leader,
         )
 
     def _run(self) -> None:
@@ -195,10 +198,6 @@ class OwnFleet:
             self._outcome = outcome
         except BaseException as error:
             self._error = error
-
-    def note_leader(self, name: str | None) -> None:
-        """Records the leader's name, which determines the shutdown order."""
-        self._leader = name
 
     def pids(self) -> dict[str, int | None]:
         """Returns each process's pid by name; None if it is not running."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -44,18 +44,11 @@ class PointFaults:
         folder: directory for the log, the arming files and the clock offsets.
         scenario: the scenario to run.
         injections: the injections at fault points.
-        wall: returns Unix time.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        scenario: Scenario,
-        injections: Sequence[Injection],
-        wall: Callable[[], float] = time.time,
-    ) -> None:
+    def __init__(self, folder: Path, scenario: Scenario, injections: Sequence[Injection]) -> None:
         self._folder = folder
-        self._wall = wall
+        self._log, self._clocks = folder / "faults.jsonl", folder / "clocks"
         self._since: dict[str, tuple[float, float]] = {}
         self._skews: list[Skew] = []
         self._faults = [
@@ -67,14 +60,6 @@ class PointFaults:
             )
             for injection in injections
         ]
-
-    @property
-    def _log(self) -> Path:
-        return self._folder / "faults.jsonl"
-
-    @property
-    def _clocks(self) -> Path:
-        return self._folder / "clocks"
 
     def environment(self) -> dict[str, str]:
         """Creates the directory and returns the environment variables for the fleet."""
@@ -101,7 +86,7 @@ class PointFaults:
 
     def set_clock_wrong(self, process: str, offset_s: float) -> None:
         """Offsets a process's wall clock."""
-        self._since[process] = (self._wall(), offset_s)
+        self._since[process] = (time.time(), offset_s)
         _replace(self._clocks / process, repr(offset_s))
 
     def set_clock_right(self, process: str) -> None:
@@ -109,11 +94,11 @@ class PointFaults:
         (self._clocks / process).unlink(missing_ok=True)
         if process in self._since:
             begin, offset_s = self._since.pop(process)
-            self._skews.append(Skew(process, offset_s, begin, self._wall()))
+            self._skews.append(Skew(process, offset_s, begin, time.time()))
 
     def skews(self) -> tuple[Skew, ...]:
         """Returns all intervals of clock skew so far."""
-        now = self._wall()
+        now = time.time()
         wrong = [Skew(name, by_s, begin, now) for name, (begin, by_s) in self._since.items()]
         return (*self._skews, *wrong)
 

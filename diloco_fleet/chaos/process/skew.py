@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
@@ -15,22 +15,19 @@ _SLACK_S: Final = 1.0
 T = TypeVar("T", Step, Round, Mark, Evaluation)
 
 
-def with_true_times(metrics: RunMetrics, skews: Iterable[Skew]) -> RunMetrics:
+def with_true_times(metrics: RunMetrics, skews: Sequence[Skew]) -> RunMetrics:
     """Returns the metrics with the injected clock offsets removed.
 
     A record is corrected if its timestamp lies in the skewed interval as the skewed clock showed
     it. If the offset is shorter than the interval, records near the edges are ambiguous.
     """
-    by_process: dict[str, list[Skew]] = {}
-    for skew in skews:
-        by_process.setdefault(skew.process, []).append(skew)
-    if not by_process:
+    if not skews:
         return metrics
 
     def right(process: str, record: T) -> T:
-        for skew in by_process.get(process, ()):
+        for skew in skews:
             true = record.time - skew.offset_s
-            if skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:
+            if skew.process == process and skew.begin - _SLACK_S <= true <= skew.end + _SLACK_S:
                 return replace(record, time=true)
         return record
 

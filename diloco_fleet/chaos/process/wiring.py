@@ -26,6 +26,9 @@ class Wiring:
     Args:
         proxies: opens the links.
         plan: the fleet's plan with direct addresses.
+
+    Attributes:
+        links: by the names of client and server.
     """
 
     def __init__(self, proxies: Proxies, plan: Plan) -> None:
@@ -36,7 +39,7 @@ class Wiring:
         if plan.redis is not None:
             url = urlsplit(plan.redis.url)
             self._listens[REDIS] = f"{url.hostname}:{url.port}"
-        self._links: dict[tuple[str, str], ProxiedLink] = {}
+        self.links: dict[tuple[str, str], ProxiedLink] = {}
         self._disturbances: dict[int, list[tuple[ProxiedLink, Disturb]]] = {}
 
     def wired(self, spec: ProcessSpec) -> ProcessSpec:
@@ -63,10 +66,10 @@ class Wiring:
         return self._link(other, name, address).address
 
     def _link(self, connects: str, listens: str, address: str) -> ProxiedLink:
-        if (connects, listens) not in self._links:
+        if (connects, listens) not in self.links:
             link = self._proxies.link(f"{connects} to {listens}", address)
-            self._links[connects, listens] = link
-        return self._links[connects, listens]
+            self.links[connects, listens] = link
+        return self.links[connects, listens]
 
     def _replaced(self, connects: str, text: str) -> str:
         for listens, address in self._listens.items():
@@ -80,22 +83,17 @@ class Wiring:
         Synchronizers tell learners their own and their peers' addresses, which are those of these
         links. A learner would otherwise bypass a fault on its own links.
         """
-        for (connects, listens), link in self._links.items():
+        for (connects, listens), link in self.links.items():
             if connects in self._listens and listens != REDIS:
                 link.reserve(partial(pid_of, connects))
 
-    def between(self, one: str, other: str) -> list[tuple[ProxiedLink, bool]]:
-        """Returns the links between two processes, each with whether ``one`` is the client."""
-        pairs = (((one, other), True), ((other, one), False))
-        return [(self._links[pair], up) for pair, up in pairs if pair in self._links]
-
-    def peers_of(self, process: str) -> set[str]:
-        """Returns the processes that have a link with the given one."""
-        return {other for pair in self._links if process in pair for other in pair} - {process}
+    def between(self, one: str, other: str) -> list[ProxiedLink]:
+        """Returns the links between two processes."""
+        return [self.links[pair] for pair in ((one, other), (other, one)) if pair in self.links]
 
     def links_of(self, process: str) -> list[ProxiedLink]:
         """Every link of a process."""
-        return [link for pair, link in self._links.items() if process in pair]
+        return [link for pair, link in self.links.items() if process in pair]
 
     def disturb(self, number: int, links: list[ProxiedLink], how: Disturb) -> None:
         """Disturbs links until `heal` is called with the same number. Disturbances can overlap."""

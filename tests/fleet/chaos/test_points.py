@@ -22,7 +22,7 @@ from diloco_fleet.chaos.process.point_faults import PointFaults, Skew
 from diloco_fleet.chaos.sample import Sample, advance, begin
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
-from diloco_fleet.chaos.watch import make_sample
+from diloco_fleet.chaos.watch import with_answers
 from diloco_fleet.report.records import parse_metrics
 
 DONOR = Fault(fault=FaultKind.KILL, who="the donor", on="mid_recovery")
@@ -124,8 +124,9 @@ def test_sample_comes_from_the_leader_with_the_highest_term() -> None:
     )
     old = seen("leading", 1, global_step=9)
     new = seen("leading", 2, global_step=8, replication=sync, learners=[learner(3)])
-    sample = make_sample(
-        {"synchronizer-0": old, "synchronizer-1": new}, at_s=1.0, running=["learner-0"]
+    sample = with_answers(
+        Sample(at_s=1.0, running=frozenset(["learner-0"])),
+        {"synchronizer-0": old, "synchronizer-1": new},
     )
     assert (sample.leader, sample.term, sample.global_step) == ("synchronizer-1", 2, 8)
     assert (sample.in_sync, sample.lease_held) == (True, True)
@@ -133,9 +134,11 @@ def test_sample_comes_from_the_leader_with_the_highest_term() -> None:
 
 
 def test_sample_of_a_leaderless_fleet_has_no_leader() -> None:
-    sample = make_sample({"synchronizer-0": seen("following", 1)}, at_s=1.0, running=[])
+    sample = with_answers(
+        Sample(at_s=1.0, running=frozenset()), {"synchronizer-0": seen("following", 1)}
+    )
     assert sample.leader is None
-    assert make_sample({}, at_s=1.0, running=[]).leader is None
+    assert with_answers(Sample(at_s=1.0, running=frozenset()), {}).leader is None
 
 
 def test_contributions_add_up_over_leaders() -> None:
@@ -143,7 +146,7 @@ def test_contributions_add_up_over_leaders() -> None:
 
     def at(at_s: float, term: int, accepted: int, state: str = "live") -> Sample:
         answer = seen("leading", term, global_step=accepted, learners=[learner(accepted, state)])
-        return make_sample({"s": answer}, at_s=at_s, running=[])
+        return with_answers(Sample(at_s=at_s, running=frozenset()), {"s": answer})
 
     progress = begin(at(0.0, 1, 5))
     progress = advance(progress, at(1.0, 1, 7))
@@ -163,7 +166,7 @@ def test_counts_before_the_first_sample_are_not_progress() -> None:
 
     def at(at_s: float, accepted: int) -> Sample:
         answer = seen("leading", 3, global_step=100 + accepted, learners=[learner(accepted)])
-        return make_sample({"s": answer}, at_s=at_s, running=[])
+        return with_answers(Sample(at_s=at_s, running=frozenset()), {"s": answer})
 
     progress = begin(Sample(at_s=0.0, running=frozenset()))
     progress = advance(progress, at(1.0, 50))

@@ -20,6 +20,7 @@ from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.naming import Place, name_places
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.record import Record
+from diloco_fleet.chaos.sample import Sample
 from diloco_fleet.chaos.scenario import FleetShape
 from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.chaos.targets import (
@@ -30,7 +31,7 @@ from diloco_fleet.chaos.targets import (
     resolve_groups,
     resolve_target,
 )
-from diloco_fleet.chaos.watch import make_sample
+from diloco_fleet.chaos.watch import with_answers
 from tests.support.chaos.fake_engine import PROJECT, SLOW, FakeContainer, FakeHost, inject
 from tests.support.chaos.fake_fleet import NAMES, SHARDS, FakeFleet
 from tests.support.chaos.play import conducted, kill, over, play
@@ -120,7 +121,7 @@ def test_sample_counts_the_connected_shards_of_all_synchronizers() -> None:
         return Seen(address=role, status=admin_pb2.GetStatusResponse(role=role, shards=shards))
 
     answers = {"a": seen("leading", True, True), "b": seen("following", False, True)}
-    assert make_sample(answers, at_s=0.0, running=()).num_shards == 3
+    assert with_answers(Sample(at_s=0.0, running=frozenset()), answers).num_shards == 3
 
 
 # -- injectors ------------------------------------------------------------------------------------

@@ -95,9 +95,13 @@ class WiredFleet(FleetView):
     # -- disturbing -------------------------------------------------------------------------------
 
     def _between(self, one: str, other: str) -> list[tuple[ProxiedLink, bool]]:
-        found = self.wiring.between(one, other)
+        links, pairs = self.wiring.links, (((one, other), True), ((other, one), False))
+        found = [(links[pair], connects) for pair, connects in pairs if pair in links]
         assert found, f"{one} and {other} never connect"
         return found
+
+    def _peers_of(self, process: str) -> set[str]:
+        return {x for pair in self.wiring.links if process in pair for x in pair} - {process}
 
     def cut(self, one: str, other: str, how: CutKind = CutKind.BLACKHOLE) -> None:
         """Cuts two processes off from one another."""
@@ -111,7 +115,7 @@ class WiredFleet(FleetView):
 
     def isolate(self, process: str, *, but: set[str] | None = None) -> None:
         """Partitions a process from all others, or from all but some."""
-        for other in self.wiring.peers_of(process) - (but or set()):
+        for other in self._peers_of(process) - (but or set()):
             self.cut(process, other)
 
     def delay(self, one: str, other: str, seconds: float) -> None:
@@ -126,7 +130,7 @@ class WiredFleet(FleetView):
 
     def reunite(self, process: str) -> None:
         """Ends every disturbance between a process and all others."""
-        for other in self.wiring.peers_of(process):
+        for other in self._peers_of(process):
             self.heal(process, other)
 
     def drain(self) -> RunOutcome:
