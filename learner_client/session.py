@@ -47,7 +47,7 @@ from learner_client.sync.link import Identity
 from learner_client.sync.local import LocalRun
 from learner_client.sync.state_manager import StateManager, StateOptions
 from learner_client.sync.worker import Worker
-from learner_client.transport.leaders import LeaderSearch, search_for
+from learner_client.transport.leaders import LeaderSearch
 
 _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
@@ -141,7 +141,7 @@ class Session:
         )
 
         if not options.is_local:
-            self._search = search_for(
+            self._search = LeaderSearch(
                 address,
                 name=name,
                 run_id=self._identity.run_id,

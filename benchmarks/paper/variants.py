@@ -11,7 +11,7 @@ from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.replay.host import LocalHost
 from diloco_fleet.replay.traces import ProcessId
-from diloco_fleet.simulation.scale.learner import SimulatedLearner
+from diloco_fleet.simulation.scale.exact import SimulatedLearner
 from learner_client.checkpoint.training_state import Tensors
 
 

@@ -38,24 +38,24 @@ M = TypeVar("M")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
+def target_options(command: F) -> F:
+    """Adds the options that select a fleet."""
+    run_dir = click.option(
+        "--run-dir",
+        type=click.Path(path_type=Path),
+        help="run directory [default: the newest running fleet in runs/]",
+    )
+    address = click.option(
+        "--address",
+        type=ADDRESSES,
+        help="comma-separated host:port of the synchronizers, instead of --run-dir",
+    )
+    return run_dir(address(command))
+
+
 def fleet_options(command: F) -> F:
     """Adds the options that select a fleet and secure the connection to it."""
-    options = (
-        click.option(
-            "--run-dir",
-            type=click.Path(path_type=Path),
-            help="run directory [default: the newest running fleet in runs/]",
-        ),
-        click.option(
-            "--address",
-            type=ADDRESSES,
-            help="comma-separated host:port of the synchronizers, instead of --run-dir",
-        ),
-    )
-    command = security_options(command)
-    for option in reversed(options):
-        command = option(command)
-    return command
+    return target_options(security_options(command))
 
 
 def open_operator(flags: Mapping[str, Any]) -> OperatorClient:
@@ -160,14 +160,11 @@ class OperatorClient:
         waiting = CommandWait(
             self, timeout_s, show, f"waiting for the next round of fragment {fragment}"
         )
-        while True:
-            try:
-                return self._ask(self._stub.RollBackFragment, request, waiting.deadline_s())
-            except _NotYetError:
-                waiting.report_progress(
-                    f"no round of fragment {fragment} was published within {timeout_s:g} s; "
-                    "its next round will still roll it back, see `diloco status`"
-                )
+        too_late = (
+            f"no round of fragment {fragment} was published within {timeout_s:g} s; "
+            "its next round will still roll it back, see `diloco status`"
+        )
+        return self._ask_until(self._stub.RollBackFragment, request, waiting, too_late)
 
     def preview_promotion(self) -> admin_pb2.PromoteResponse:
         """Returns what a forced promotion would do, without doing it.
@@ -193,14 +190,11 @@ class OperatorClient:
         """
         request = admin_pb2.PromoteRequest(request_id=uuid.uuid4().hex, lost_hub=True)
         waiting = CommandWait(self, timeout_s, show, "waiting for the standby to become the leader")
-        while True:
-            try:
-                return self._ask(self._stub.Promote, request, waiting.deadline_s())
-            except _NotYetError:
-                waiting.report_progress(
-                    f"the standby did not become the leader within {timeout_s:g} s; the promotion "
-                    "continues, see `diloco status`"
-                )
+        too_late = (
+            f"the standby did not become the leader within {timeout_s:g} s; the promotion "
+            "continues, see `diloco status`"
+        )
+        return self._ask_until(self._stub.Promote, request, waiting, too_late)
 
     def take_snapshot(self, *, timeout_s: float, show: Callable[[str], None]) -> str:
         """Takes a snapshot of the whole fleet; returns its name once it has begun.
@@ -217,15 +211,21 @@ class OperatorClient:
         waiting = CommandWait(
             self, timeout_s, show, "waiting for the next round to start the snapshot"
         )
+        too_late = (
+            f"no round was committed within {timeout_s:g} s; the next round will still "
+            "start the snapshot, see `diloco status`"
+        )
+        return str(self._ask_until(self._stub.TakeSnapshot, request, waiting, too_late).snapshot_id)
+
+    def _ask_until(
+        self, call: Callable[..., M], request: object, waiting: CommandWait, too_late: str
+    ) -> M:
+        """Repeats a request until it is answered or the wait is over."""
         while True:
             try:
-                answer = self._ask(self._stub.TakeSnapshot, request, waiting.deadline_s())
-                return str(answer.snapshot_id)
+                return self._ask(call, request, waiting.deadline_s())
             except _NotYetError:
-                waiting.report_progress(
-                    f"no round was committed within {timeout_s:g} s; the next round will still "
-                    "start the snapshot, see `diloco status`"
-                )
+                waiting.report_progress(too_late)
 
     def _ask(self, call: Callable[..., M], request: object, deadline_s: float = _DEADLINE_S) -> M:
         try:

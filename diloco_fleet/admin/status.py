@@ -6,17 +6,16 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import grpc
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Strategy, build_layout
-from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import check_target, error_from_rpc, open_blocking_channel
 from decoupled_diloco.rpc.tensor_lists import unpacked
-from decoupled_diloco.rpc.wire import tensors_from
+from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
@@ -219,14 +218,10 @@ class StatusClient:
         self, will_do: Callable[[admin_pb2.GetRunResponse], bool]
     ) -> admin_pb2.GetRunResponse | None:
         """Returns the first answer that ``will_do`` accepts, or None."""
-        spoken = ours()
-        request = admin_pb2.GetRunRequest(
-            protocol_version=spoken.oldest, newest_protocol_version=spoken.newest_on_wire
-        )
         why = ""
         for link in self._links:
             try:
-                run = link.stub.GetRun(request, timeout=_DEADLINE_S)
+                run = link.stub.GetRun(run_request(), timeout=_DEADLINE_S)
             except grpc.RpcError as error:
                 why = _code(error)
                 continue
@@ -277,9 +272,7 @@ class StatusPoller:
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="status-poller", daemon=True)
         self._lock = threading.Lock()
-        self._status: admin_pb2.GetStatusResponse | None = None
-        self._layout: Layout | None = None
-        self._seen: tuple[Seen, ...] = ()
+        self._latest = Snapshot(status=None, away_s=0.0, layout=None)
         self._answered = time.monotonic()
         self._answering = True
 
@@ -296,12 +289,7 @@ class StatusPoller:
         """Returns the latest results without blocking."""
         with self._lock:
             away_s = 0.0 if self._answering else time.monotonic() - self._answered
-            return Snapshot(
-                status=self._status,
-                away_s=away_s,
-                layout=self._layout,
-                synchronizers=self._seen,
-            )
+            return replace(self._latest, away_s=away_s)
 
     def _poll(self) -> None:
         while not self._stop.is_set():
@@ -310,7 +298,7 @@ class StatusPoller:
 
     def _ask(self) -> None:
         seen: tuple[Seen, ...] = ()
-        leading, layout = None, self._layout
+        leading, layout = None, self._latest.layout
         try:
             seen = self._client.look()
             leading = find_leader(seen)
@@ -321,7 +309,7 @@ class StatusPoller:
             pass
         with self._lock:
             self._answering = leading is not None
-            self._seen = seen
+            self._latest = replace(self._latest, synchronizers=seen)
             if leading is not None:
-                self._status, self._layout = leading.status, layout
+                self._latest = replace(self._latest, status=leading.status, layout=layout)
                 self._answered = time.monotonic()

@@ -13,14 +13,12 @@ class LearnerSeen:
     Attributes:
         state: joined, live, expected, disconnected, gone, left or drained.
         incarnation: term and number of its incarnation.
-        local_step: last inner step that it reported.
         accepted: contributions that this leader has accepted.
         silent_s: seconds since the leader last received a message from it.
     """
 
     state: str
     incarnation: tuple[int, int]
-    local_step: int
     accepted: int
     silent_s: float
 

@@ -106,7 +106,6 @@ def _learner(learner: admin_pb2.LearnerStatus) -> LearnerSeen:
     return LearnerSeen(
         state=learner.state,
         incarnation=(learner.incarnation.term, learner.incarnation.number),
-        local_step=learner.local_step,
         accepted=learner.accepted,
         silent_s=learner.heard_seconds_ago,
     )

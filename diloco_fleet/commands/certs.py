@@ -23,18 +23,16 @@ _AUTHORITY_DAYS: Final = 3650.0
 _MOST_LEARNERS: Final = 10_000
 
 
+_dir_option: Final = click.option(
+    "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"),
+    show_default=True, help="folder for the CA and everything it issues",
+)  # fmt: skip
+
+
 def _folder_options(function: F) -> F:
-    options = (
-        click.option(
-            "--dir", "root", type=click.Path(path_type=Path), default=Path("certs"),
-            show_default=True, help="folder for the CA and everything it issues",
-        ),
-        click.option("--keep", is_flag=True, help="keep existing files that are still valid"),
-        click.option("--overwrite", is_flag=True, help="replace existing files"),
-    )  # fmt: skip
-    for option in reversed(options):
-        function = option(function)
-    return function
+    keep = click.option("--keep", is_flag=True, help="keep existing files that are still valid")
+    overwrite = click.option("--overwrite", is_flag=True, help="replace existing files")
+    return _dir_option(keep(overwrite(function)))
 
 
 class _Days(click.FloatRange):
@@ -147,14 +145,7 @@ def issue_command(
     "Redis reads only at startup",
 )  # fmt: skip
 @_days_option(90.0)
-@click.option(
-    "--dir",
-    "root",
-    type=click.Path(path_type=Path),
-    default=Path("certs"),
-    show_default=True,
-    help="folder for the CA and everything it issues",
-)
+@_dir_option
 def fleet_command(
     synchronizers: tuple[str, ...],
     learners: tuple[str, ...],

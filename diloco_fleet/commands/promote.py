@@ -112,21 +112,17 @@ def _standby_of(fleet: Mapping[str, Any], security: Security) -> str:
     if "," not in address:
         return address
     with closing(StatusClient(address, security)) as client:
-        answering = [x for x in client.look() if x.status is not None]
-    leading = [x.address for x in answering if x.role == LEADING]
-    if leading:
+        seen = client.look()
+    if leading := [x.address for x in seen if x.role == LEADING]:
         raise DilocoError(
             Reason.HUB_ANSWERS,
             f"{leading[0]} answers and is the leader; to promote a standby that cannot reach it, "
             "name that standby with --address",
         )
-    if len(answering) > 1:
-        names = ", ".join(f"{x.address} (global step {_step(x.status)})" for x in answering)
+    steps = [(x.address, x.status.global_step) for x in seen if x.status is not None]
+    if len(steps) > 1:
+        names = ", ".join(f"{name} (global step {step})" for name, step in steps)
         raise UsageError(
             Reason.CONFIG_CONFLICT, f"several standbys answer: {names}; choose one with --address"
         )
-    return answering[0].address
-
-
-def _step(status: admin_pb2.GetStatusResponse | None) -> int:
-    return 0 if status is None else status.global_step
+    return steps[0][0]

@@ -11,11 +11,11 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from decoupled_diloco.config.flags import ADDRESSES
 from decoupled_diloco.errors import CATALOGUE, EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.text import printable
+from diloco_fleet.admin.operator_client import target_options
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import Seen, Snapshot, StatusClient, StatusPoller, newest
 from diloco_fleet.report.records import last_evaluation
@@ -58,16 +58,7 @@ class _Target:
 
 
 @click.command()
-@click.option(
-    "--run-dir",
-    type=click.Path(path_type=Path),
-    help="run directory [default: the newest running fleet in runs/]",
-)
-@click.option(
-    "--address",
-    type=ADDRESSES,
-    help="comma-separated host:port of the synchronizers, instead of --run-dir",
-)
+@target_options
 @click.option("--json", "as_json", is_flag=True, help="print the full status as one JSON object")
 @click.option("--watch", is_flag=True, help="refresh until the run is complete or Ctrl-C")
 @security_options

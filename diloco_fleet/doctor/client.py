@@ -14,7 +14,6 @@ from typing import Final
 
 import grpc
 
-from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     Address,
@@ -22,7 +21,7 @@ from decoupled_diloco.rpc.channel import (
     open_blocking_channel,
 )
 from decoupled_diloco.rpc.tensor_lists import unpacked
-from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.rpc.wire import malformed, run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2
@@ -66,9 +65,7 @@ class Client:
 
     def run(self) -> admin_pb2.GetRunResponse:
         """Returns the run's settings and layout. Only a leader answers."""
-        request = admin_pb2.GetRunRequest(
-            protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
-        )
+        request = run_request()
         with self._channel() as channel:
             return unpacked(AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S))
 

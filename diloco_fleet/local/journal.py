@@ -15,13 +15,10 @@ class FleetJournal:
     Args:
         path: the JSONL file; appended to.
         show: shows one message.
-        clock: unix time.
     """
 
-    def __init__(
-        self, path: Path, show: Callable[[str], None], clock: Callable[[], float] = time.time
-    ) -> None:
-        self._journal = Journal(path, clock)
+    def __init__(self, path: Path, show: Callable[[str], None]) -> None:
+        self._journal = Journal(path, time.time)
         self._show = show
 
     def record(self, kind: str, message: str = "", **values: object) -> None:

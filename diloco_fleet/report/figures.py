@@ -12,9 +12,9 @@ from itertools import accumulate
 from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
-from decoupled_diloco.telemetry.waits import WaitTime
+from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
-from diloco_fleet.report.goodput import Stepping, measure_stepping
+from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.lineage import (
     LeaderChange,
     count_lost_rounds,
@@ -24,8 +24,7 @@ from diloco_fleet.report.lineage import (
 )
 from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
-from diloco_fleet.report.waiting import wait_times
-from diloco_fleet.run_files import EVALUATOR, FLEET
+from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,7 +73,7 @@ class Report:
         bytes_down: bytes of updates.
         leader_changes: terms after the first, each with its time without merging; not those that
             begin with a start of the fleet.
-        waits: see ``waiting.wait_times``.
+        waits: see `wait_times`.
         fleet_starts: how often the fleet was started; 0 without a supervisor's journal.
         restarts: processes started again, all together.
         restarts_by_process: the same by process.
@@ -185,7 +184,7 @@ def compute_report(
         restarts_by_process=restarts,
         given_up=_given_up(metrics),
         step_overhead=_step_overhead(metrics),
-        tokens_per_second=_rate(tokens, stepping),
+        tokens_per_second=tokens / stepping.window_s if stepping else None,
         data=compute_ledger(entry.data for entry in rounds),
         settings=settings,
         sample=sample,
@@ -233,6 +232,20 @@ def count_restarts(metrics: RunMetrics) -> dict[str, int]:
         if process != EVALUATOR
     }
     return {process: count - 1 for process, count in sorted(num_starts.items()) if count > 1}
+
+
+def wait_times(metrics: RunMetrics) -> tuple[WaitTime, ...]:
+    """Sums up the waits of a run by reason, the longest sum first."""
+    totals: dict[str, WaitTime] = {}
+    for process in filter(is_synchronizer, metrics.marks):
+        summary = metrics.summary_of(process)
+        waits = Waits(summary.waits)
+        waits.add(metrics.marks[process])
+        commits = [x.time for x in metrics.rounds if x.synchronizer == process]
+        waits.end_all(max([0.0, *commits, *(x.time for x in summary.rounds)]))
+        for reason, own in waits.totals.items():
+            totals[reason] = totals[reason] + own if reason in totals else own
+    return tuple(sorted(totals.values(), key=lambda x: (-x.total_s, x.reason)))
 
 
 def _given_up(metrics: RunMetrics) -> tuple[str, ...]:
@@ -321,7 +334,3 @@ def _bytes_per_parameter(
     if not (num_parameters and num_fragments and num_live):
         return None
     return num_bytes / (num_parameters / num_fragments * num_live)
-
-
-def _rate(tokens: int, stepping: Stepping | None) -> float | None:
-    return tokens / stepping.window_s if stepping else None

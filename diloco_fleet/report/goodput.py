@@ -18,13 +18,11 @@ class Stepping:
 
     Attributes:
         window_s: length of the window.
-        stepping_s: sum over the learners of their time in inner steps within the window.
-        goodput: ``stepping_s`` over planned learners times ``window_s``.
+        goodput: the learners' total time in inner steps, over planned learners times ``window_s``.
         uptime: share of the window in which at least one learner was stepping.
     """
 
     window_s: float
-    stepping_s: float
     goodput: float
     uptime: float
 
@@ -54,7 +52,6 @@ def measure_stepping(metrics: RunMetrics, num_learners: int) -> Stepping | None:
     stepping_s = max(stepping_s, 0.0)
     return Stepping(
         window_s=window_s,
-        stepping_s=stepping_s,
         goodput=stepping_s / (num_learners * window_s),
         uptime=covered_s / window_s,
     )

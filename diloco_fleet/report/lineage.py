@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TypeVar
 
 from decoupled_diloco.telemetry.blocks import RoundBlock
@@ -39,22 +39,14 @@ class Leadership:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LeaderChange:
+class LeaderChange(Leadership):
     """A new term after a failover or a restart of the only synchronizer.
 
     Attributes:
-        term: the new term.
-        time: unix time at which it began.
-        synchronizer: name of the process that leads.
-        global_step: the global step from which the term resumes.
         without_merging_s: from the last round before to the first round of this term, or from the
             start of the fleet where that lies between; None where this term merged nothing.
     """
 
-    term: int
-    time: float
-    synchronizer: str
-    global_step: int
     without_merging_s: float | None
 
 
@@ -200,13 +192,6 @@ def leader_changes(metrics: RunMetrics) -> tuple[LeaderChange, ...]:
         since = max(
             [*before, *(time for time in sessions if time < entry.time)], default=entry.time
         )
-        changes.append(
-            LeaderChange(
-                term=entry.term,
-                time=entry.time,
-                synchronizer=entry.synchronizer,
-                global_step=entry.global_step,
-                without_merging_s=max(min(after) - since, 0.0) if after else None,
-            )
-        )
+        without_merging_s = max(min(after) - since, 0.0) if after else None
+        changes.append(LeaderChange(**asdict(entry), without_merging_s=without_merging_s))
     return tuple(changes)

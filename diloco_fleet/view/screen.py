@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from types import TracebackType
-from typing import Final, Protocol
+from typing import Final
 
 from rich.console import Console
 from rich.live import Live
@@ -15,25 +14,6 @@ from diloco_fleet.view.live import Scene, plain_line, render
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
-
-
-class Screen(Protocol):
-    """Shows scenes and messages."""
-
-    def __enter__(self) -> Screen: ...
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None: ...
-
-    def show(self, message: str) -> None:
-        """Shows a message that stays on the screen."""
-
-    def tick(self, scene: Callable[[], Scene]) -> None:
-        """Shows the scene if it is time to; never waits."""
 
 
 class TableScreen:
@@ -48,12 +28,7 @@ class TableScreen:
         self._live.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._live.stop()
 
     def show(self, message: str) -> None:
@@ -70,20 +45,14 @@ class TableScreen:
 class LineScreen:
     """Writes timestamped plain lines. A closed pipe does not stop the fleet."""
 
-    def __init__(self, write: Callable[[str], None], interval_s: float = LINE_INTERVAL_S) -> None:
+    def __init__(self, write: Callable[[str], None]) -> None:
         self._write = write
-        self._interval_s = interval_s
         self._due = 0.0
 
     def __enter__(self) -> LineScreen:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         return
 
     def show(self, message: str) -> None:
@@ -96,12 +65,15 @@ class LineScreen:
     def tick(self, scene: Callable[[], Scene]) -> None:
         """Writes a line when the interval is over."""
         if time.monotonic() >= self._due:
-            self._due = time.monotonic() + self._interval_s
+            self._due = time.monotonic() + LINE_INTERVAL_S
             self.show(plain_line(scene()))
 
 
-def open_screen(console: Console, write: Callable[[str], None], *, plain: bool = False) -> Screen:
+Screen = TableScreen | LineScreen
+
+
+def open_screen(console: Console, write: Callable[[str], None]) -> Screen:
     """Returns a table where the console is a terminal that can show one, lines elsewhere."""
-    if console.is_terminal and not console.is_dumb_terminal and not plain:
+    if console.is_terminal and not console.is_dumb_terminal:
         return TableScreen(console)
     return LineScreen(write)

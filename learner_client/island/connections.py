@@ -23,7 +23,7 @@ from learner_client.options import LearnerOptions
 from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
-from learner_client.transport.leaders import LeaderSearch, search_for
+from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ def search_of(options: LearnerOptions) -> Search | None:
     """Returns how a rank connects, or None if only rank 0 can."""
     if options.is_local or options.transport:
         return None
-    return lambda address: search_for(
+    return lambda address: LeaderSearch(
         address,
         name="",
         security=options.load_security(),

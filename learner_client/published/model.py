@@ -64,9 +64,6 @@ class PublishedModel:
             part = tensor
             if piece.shape:
                 part = tensor.narrow(piece.dim, piece.start, piece.stop - piece.start)
-            values = self._read(fragment, offset, piece.num_elements)
+            values = values_of(self._vectors[fragment], offset, piece.num_elements)
             part.copy_(values.view(piece.shape))
         return tensor
-
-    def _read(self, fragment: int, offset: int, num_elements: int) -> torch.Tensor:
-        return values_of(self._vectors[fragment], offset, num_elements)

@@ -11,18 +11,16 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
-from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.tensor_lists import unpacked
-from decoupled_diloco.rpc.wire import tensors_from
+from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.v1 import admin_pb2
 from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer
 from learner_client.transport.buffers import download_buffers
 from learner_client.transport.compatibility import if_implemented
-from learner_client.transport.leaders import LeaderSearch, search_for
+from learner_client.transport.leaders import LeaderSearch
 
 _NAME = "export"
 
@@ -41,7 +39,7 @@ def download(
     Raises:
         DilocoError: the last failure, or one that no retry can help.
     """
-    search = search_for(address, name=_NAME, security=security)
+    search = LeaderSearch(address, name=_NAME, security=security)
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -69,12 +67,8 @@ async def _download(search: LeaderSearch, timeout_s: float, scratch: Path | None
 
 async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel:
     await search.find()
-    supported = ours()
-    request = admin_pb2.GetRunRequest(
-        protocol_version=supported.oldest,
-        newest_protocol_version=supported.newest_on_wire,
-        lists_unshared=True,
-    )
+    request = run_request()
+    request.lists_unshared = True
     run = unpacked(await search.transport.get_run(request))
     settings = settings_from_proto(run.settings)
     if not run.seeded:

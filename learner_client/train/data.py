@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -27,49 +26,10 @@ from torch import Tensor
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.order import SampleOrder
-from learner_client.train.corpus import Corpus, Tokens, num_windows
+from learner_client.train.corpus import Corpus, Tokens
 from learner_client.train.images import ImageShape
 from learner_client.train.tokens.cache import CachedTokens
 from learner_client.train.tokens.mixture import Mixture
-
-_GEOMETRY: Final = ("shard", "num_shards", "batch_size", "sequence_length", "seed", "num_windows")
-
-
-def num_windows_of_shard(
-    num_tokens: int, *, sequence_length: int, shard: int, num_shards: int
-) -> int:
-    """Returns how many windows of ``num_tokens`` training tokens belong to a shard."""
-    num_all = num_windows(num_tokens, sequence_length)
-    return max(num_all - shard + num_shards - 1, 0) // num_shards
-
-
-def require_batches(
-    num_tokens: int, *, sequence_length: int, batch_size: int, num_shards: int
-) -> None:
-    """Checks that every shard of a corpus has at least one full batch.
-
-    Args:
-        num_tokens: training tokens of the corpus.
-        sequence_length: tokens per sequence.
-        batch_size: sequences per inner step.
-        num_shards: planned learners.
-
-    Raises:
-        UsageError: DATA_EMPTY.
-    """
-    smallest = num_windows_of_shard(
-        num_tokens, sequence_length=sequence_length, shard=num_shards - 1, num_shards=num_shards
-    )
-    if smallest < batch_size:
-        needed = num_shards * batch_size * sequence_length + 1
-        raise UsageError(
-            Reason.DATA_EMPTY,
-            f"the corpus is too short: {num_tokens} training tokens give a shard {smallest} "
-            f"sequences of {sequence_length}, one batch takes {batch_size}; {num_shards} learners "
-            f"need {needed} tokens: give more text, or fewer learners, or a smaller batch_size "
-            "or sequence_length",
-            num_tokens=num_tokens,
-        )
 
 
 class ShardedBatches:
@@ -85,6 +45,7 @@ class ShardedBatches:
 
     Attributes:
         position: number of batches handed out so far. Set it to resume from another batch.
+        num_windows: windows of this shard: sequences per epoch.
 
     Raises:
         UsageError: CONFIG_INVALID if the shard does not exist, DATA_EMPTY if some shard has no full
@@ -108,27 +69,16 @@ class ShardedBatches:
                 shard=shard,
             )
         num_all = corpus.info.num_samples(sequence_length)
-        if corpus.info.images is None:
-            require_batches(
-                len(corpus.train),
-                sequence_length=sequence_length,
-                batch_size=batch_size,
-                num_shards=num_shards,
-            )
-        elif num_all < num_shards * batch_size:
-            raise UsageError(
-                Reason.DATA_EMPTY,
-                f"{num_all} training images do not give each of {num_shards} learners a batch of "
-                f"{batch_size}: give more images, or fewer learners, or a smaller batch_size",
-            )
+        if num_all < num_shards * batch_size:
+            raise _too_short(corpus, sequence_length, batch_size, num_shards)
         self.position = 0
+        self.num_windows = len(range(shard, num_all, num_shards))
         self._corpus = corpus
         self._shard = shard
         self._num_shards = num_shards
         self._batch_size = batch_size
         self._sequence_length = sequence_length
         self._seed = seed
-        self._num_windows = len(range(shard, num_all, num_shards))
         self._order: tuple[int, npt.NDArray[np.int64]] = (-1, np.empty(0, dtype=np.int64))
         self._mixture = None
         if isinstance(corpus.train, CachedTokens):
@@ -139,16 +89,6 @@ class ShardedBatches:
                 shard=shard,
                 num_shards=num_shards,
             )
-
-    @property
-    def num_windows(self) -> int:
-        """Windows of this shard: sequences per epoch."""
-        return self._num_windows
-
-    @property
-    def epoch(self) -> float:
-        """Epochs handed out so far, with the fraction of the present one."""
-        return self.position * self._batch_size / self._num_windows
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
         """Returns the next batch: inputs and targets, see `batch_of`."""
@@ -169,7 +109,7 @@ class ShardedBatches:
         if self._mixture:
             return [self._mixture.window_at(x) for x in range(first, first + self._batch_size)]
         own = [
-            int(self._epoch_order(index // self._num_windows)[index % self._num_windows])
+            int(self._epoch_order(index // self.num_windows)[index % self.num_windows])
             for index in range(first, first + self._batch_size)
         ]
         return [self._shard + self._num_shards * window for window in own]
@@ -177,37 +117,27 @@ class ShardedBatches:
     def _epoch_order(self, epoch: int) -> npt.NDArray[np.int64]:
         if self._order[0] != epoch:
             generator = np.random.Generator(np.random.PCG64([self._seed, self._shard, epoch]))
-            self._order = (epoch, generator.permutation(self._num_windows))
+            self._order = (epoch, generator.permutation(self.num_windows))
         return self._order[1]
 
-    def state_dict(self) -> dict[str, int]:
-        """Returns the position and the settings that it depends on, as plain ints."""
-        return {"position": self.position, **self._geometry()}
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        """Resumes from a saved position.
-
-        Raises:
-            UsageError: CONFIG_CONFLICT if it was saved with another shard, batch size, sequence
-                length, seed or corpus size. CONFIG_INVALID if the position is not a count.
-        """
-        for key, value in self._geometry().items():
-            if state.get(key) != value:
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
-                    f"the saved data position has {key} {state.get(key)}, this run has {value}; "
-                    "resume with the settings of the run that saved it",
-                    key=key,
-                )
-        position = state.get("position")
-        if type(position) is not int or position < 0:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"saved data position {position!r} is not a batch count"
-            )
-        self.position = position
-
-    def _geometry(self) -> dict[str, int]:
-        return {key: getattr(self, f"_{key}") for key in _GEOMETRY}
+def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) -> UsageError:
+    """Returns the error for a corpus in which some shard has no full batch."""
+    num_all, num_tokens = corpus.info.num_samples(length), len(corpus.train)
+    if corpus.info.images:
+        return UsageError(
+            Reason.DATA_EMPTY,
+            f"{num_all} training images do not give each of {num_shards} learners a batch of "
+            f"{batch_size}: give more images, or fewer learners, or a smaller batch_size",
+        )
+    return UsageError(
+        Reason.DATA_EMPTY,
+        f"the corpus is too short: {num_tokens} training tokens give a shard "
+        f"{num_all // num_shards} sequences of {length}, one batch takes {batch_size}; "
+        f"{num_shards} learners need {num_shards * batch_size * length + 1} tokens: give more "
+        "text, or fewer learners, or a smaller batch_size or sequence_length",
+        num_tokens=num_tokens,
+    )
 
 
 class LeasedBatches:

@@ -14,7 +14,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.corpus import Tokens
 from learner_client.train.data import images_of
 from learner_client.train.images import ImageShape
-from learner_client.train.model import Model
+from learner_client.train.model import Model, evaluating
 
 _MAX_LOGITS: Final = 1 << 27
 
@@ -68,19 +68,14 @@ def evaluate(
         batch_size = max(
             1, min(batch_size, _MAX_LOGITS // (sequence_length * model.config.vocab_size))
         )
-    device = next(model.parameters()).device
-    was_training = model.training
-    model.eval()
-    try:
-        total, num_right = 0.0, 0
+    total, num_right = 0.0, 0
+    with evaluating(model) as device:
         for first in range(0, len(inputs), batch_size):
             logits = model(inputs[first : first + batch_size].to(device)).flatten(0, -2).float()
             wanted = targets[first : first + batch_size].to(device).flatten()
             total += float(F.cross_entropy(logits, wanted, reduction="sum"))
             if shape:
                 num_right += int((logits.argmax(-1) == wanted).sum())
-    finally:
-        model.train(was_training)
     count = targets.numel()
     accuracy = num_right / count if shape else None
     return EvaluationResult(loss=total / count, num_tokens=count, accuracy=accuracy)

@@ -228,7 +228,9 @@ def load_model(directory: Path) -> LoadedModel:
                 path=directory,
             )
     section = _read_section(directory / CONFIG_FILE)
-    _check_checksum(directory / MODEL_FILE, section["model_sha256"])
+    with storage_errors(weights := directory / MODEL_FILE, "reading"):
+        if sha256_of(weights) != section["model_sha256"]:
+            raise _damaged(weights)
     is_preset = not _BUILT_BY_TRANSFORMERS.items() <= section["model"].items()
     model = (_load_preset if is_preset else _load_hf_model)(directory, section["model"])
     return LoadedModel(
@@ -288,12 +290,6 @@ def _foreign(path: Path) -> UsageError:
         f"{FORMAT_VERSION}, is missing or damaged); give the model folder of a finished run",
         path=path,
     )
-
-
-def _check_checksum(path: Path, sha256: str) -> None:
-    with storage_errors(path, "reading"):
-        if sha256_of(path) != sha256:
-            raise _damaged(path)
 
 
 def _damaged(path: Path) -> UsageError:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.train.model import Model
+from learner_client.train.model import Model, evaluating
 from learner_client.train.tokenizer import TokenArray
 
 _GREEDY = 1e-6
@@ -46,51 +46,10 @@ def generate(
             number out of range.
     """
     ids = [int(token) for token in prompt]
-    _check(
-        model,
-        ids,
-        max_new_tokens=max_new_tokens,
-        temperature=temperature,
-        top_k=top_k,
-        seed=seed,
-    )
-    device = next(model.parameters()).device
-    generator = torch.Generator(device).manual_seed(seed)
-    was_training = model.training
-    model.eval()
-    try:
-        for _ in range(max_new_tokens):
-            window = torch.tensor([ids[-model.config.sequence_length :]], device=device)
-            logits = model(window)[0, -1].float()
-            ids.append(_sample(logits, temperature, top_k, generator))
-    finally:
-        model.train(was_training)
-    return ids[len(prompt) :]
-
-
-def _sample(logits: Tensor, temperature: float, top_k: int, generator: torch.Generator) -> int:
-    if temperature < _GREEDY:
-        return int(logits.argmax())
-    if 0 < top_k < len(logits):
-        lowest = logits.topk(top_k).values[-1]
-        logits = logits.masked_fill(logits < lowest, -math.inf)
-    probabilities = (logits / temperature).softmax(-1)
-    return int(torch.multinomial(probabilities, 1, generator=generator))
-
-
-def _check(
-    model: Model,
-    prompt: list[int],
-    *,
-    max_new_tokens: int,
-    temperature: float,
-    top_k: int,
-    seed: int,
-) -> None:
     vocab_size = model.config.vocab_size
-    if not prompt:
+    if not ids:
         raise UsageError(Reason.CONFIG_INVALID, "the prompt is empty; give at least one character")
-    if not all(0 <= token < vocab_size for token in prompt):
+    if not all(0 <= token < vocab_size for token in ids):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"the prompt has tokens outside of the model's vocabulary of {vocab_size}; "
@@ -108,3 +67,20 @@ def _check(
         raise UsageError(Reason.CONFIG_INVALID, f"top_k is {top_k}; it must be at least 0")
     if not 0 <= seed < 1 << 63:
         raise UsageError(Reason.CONFIG_INVALID, f"seed is {seed}; it must be from 0 to 2^63 - 1")
+    with evaluating(model) as device:
+        generator = torch.Generator(device).manual_seed(seed)
+        for _ in range(max_new_tokens):
+            window = torch.tensor([ids[-model.config.sequence_length :]], device=device)
+            logits = model(window)[0, -1].float()
+            ids.append(_sample(logits, temperature, top_k, generator))
+    return ids[len(prompt) :]
+
+
+def _sample(logits: Tensor, temperature: float, top_k: int, generator: torch.Generator) -> int:
+    if temperature < _GREEDY:
+        return int(logits.argmax())
+    if 0 < top_k < len(logits):
+        lowest = logits.topk(top_k).values[-1]
+        logits = logits.masked_fill(logits < lowest, -math.inf)
+    probabilities = (logits / temperature).softmax(-1)
+    return int(torch.multinomial(probabilities, 1, generator=generator))

@@ -10,6 +10,9 @@ differences.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -26,7 +29,7 @@ __all__ = [
     "VisionTransformer",
     "build_model",
     "empty_model",
-    "num_parameters",
+    "evaluating",
     "token_loss",
 ]
 
@@ -173,6 +176,11 @@ def build_model(config: ModelConfig | Architecture, seed: int) -> Model:
     return model
 
 
-def num_parameters(model: nn.Module) -> int:
-    """Returns the number of parameter elements, counting tied ones once."""
-    return sum(parameter.numel() for parameter in model.parameters())
+@contextmanager
+def evaluating(model: Model) -> Iterator[torch.device]:
+    """Yields the model's device, and keeps the model in evaluation mode until the block ends."""
+    was_training = model.training
+    try:
+        yield next(model.eval().parameters()).device
+    finally:
+        model.train(was_training)

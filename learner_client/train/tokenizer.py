@@ -43,20 +43,9 @@ class Tokenizer(Encoder, Protocol):
 class ByteTokenizer:
     """One token per byte of UTF-8: ids 0 to 255, no file, no training."""
 
-    @property
-    def name(self) -> str:
-        """Identity that goes into the corpus hash."""
-        return BYTES
-
-    @property
-    def vocab_size(self) -> int:
-        """Always 256."""
-        return 256
-
-    @property
-    def end_of_text(self) -> None:
-        """Always None."""
-        return None
+    name: Final = BYTES
+    vocab_size: Final = 256
+    end_of_text: Final = None
 
     def encode(self, text: str) -> TokenArray:
         """Returns the bytes of ``text``, one id each."""
@@ -122,6 +111,10 @@ class HFTokenizer:
         companions: paths of ``tokenizer_config.json`` and the like, by name. By default, those
             beside a file that is called ``tokenizer.json``.
 
+    Attributes:
+        name: ``hf:`` and the SHA-256 of the file.
+        end_of_text: the id of ``eos_token``, or else of a token with one of the usual names.
+
     Raises:
         UsageError: CONFIG_INVALID if the ``tokenizers`` extra is not installed, or a file is
             missing or invalid.
@@ -142,9 +135,9 @@ class HFTokenizer:
             companions = find_files("tokenizer", str(path.parent), names)
         self._content = content
         self._tokenizer = _parse(path, content.removeprefix(codecs.BOM_UTF8))
-        self._name = f"hf:{hashlib.sha256(content).hexdigest()}"
+        self.name = f"hf:{hashlib.sha256(content).hexdigest()}"
         self._config = _read_config(companions)
-        self._end_of_text = self._find_end_of_text()
+        self.end_of_text = self._find_end_of_text()
 
     def _find_end_of_text(self) -> int | None:
         named = self._config.get("eos_token")
@@ -154,20 +147,10 @@ class HFTokenizer:
                 return int(found)
         return None
 
-    @property
-    def name(self) -> str:
-        """``hf:`` and the SHA-256 of the file."""
-        return self._name
-
     @functools.cached_property
     def vocab_size(self) -> int:
         """One more than the highest token id, added tokens included."""
         return 1 + int(max(self._tokenizer.get_vocab(with_added_tokens=True).values(), default=-1))
-
-    @property
-    def end_of_text(self) -> int | None:
-        """The id of ``eos_token``, or else of a token with one of the usual names."""
-        return self._end_of_text
 
     def encode(self, text: str) -> TokenArray:
         """Returns the token ids of ``text``, without special tokens added."""

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.channel import check_target
+from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from learner_client.config.addresses import read_addresses, usable_addresses
@@ -25,6 +25,7 @@ from learner_client.transport.base import Transport
 from learner_client.transport.grpc import GrpcTransport
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.switching import SwitchingTransport
+from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger("learner_client")
 
@@ -62,36 +63,59 @@ class LeaderSearch:
     """Keeps ``transport`` pointed at the current leader.
 
     Args:
+        addresses: ``host:port``, one or several, as a sequence or separated by commas.
         name: the caller's name, for log lines.
-        addresses: addresses from the settings.
-        connect: opens the transport to an address.
-        runtime: clock and random generator.
         run_id: the run to find. Empty accepts any run.
         security: TLS and authentication settings.
-        may_learn: whether to use addresses received from synchronizers.
+        transport: factory for a single fixed transport, used instead of ``addresses``.
+        connect: factory that opens a custom transport to a given address, instead of gRPC.
+        runtime: clock and random generator.
         on_move: called on every switch to another synchronizer.
+        connections: see `GrpcTransport`.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for a malformed address. ``CONFIG_CONFLICT`` for plaintext
+            beyond loopback, or unless exactly one of ``addresses`` and ``transport`` is given.
     """
 
     def __init__(
         self,
+        addresses: str | Sequence[str],
         *,
         name: str,
-        addresses: Sequence[str],
-        connect: Callable[[str], Transport],
-        runtime: Runtime | None = None,
         run_id: str = "",
         security: Security = PLAINTEXT,
-        may_learn: bool = True,
+        transport: Callable[[], Transport] | None = None,
+        connect: Callable[[str], Transport] | None = None,
+        runtime: Runtime | None = None,
         on_move: Callable[[Move], None] | None = None,
+        connections: int = 0,
     ) -> None:
-        self.leadership = Leadership(addresses)
-        self.transport = SwitchingTransport(connect, self.leadership.current)
+        if (transport is None) == (not addresses) or (
+            transport is not None and connect is not None
+        ):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "give the synchronizer's address, or a transport"
+            )
+        known = ("",) if transport is not None else read_addresses(addresses)
+        for address in known if transport is None and connect is None else ():
+            check_target(address, security)
+
+        def dial(address: str) -> Transport:
+            if transport is not None:
+                return transport()
+            if connect is not None:
+                return connect(address)
+            return GrpcTransport(address, security, connections=connections)
+
+        self.leadership = Leadership(known)
+        self.transport = SwitchingTransport(dial, self.leadership.current)
         self.relay: Callable[[Transport], Awaitable[None]] | None = None
         self._name = name
         self._runtime = runtime or Runtime()
         self._run_id = run_id
-        self._security = security
-        self._may_learn = may_learn
+        self._security = security if connect is None else Security(insecure=True)
+        self._may_learn = transport is None
         self._on_move = on_move
         self._claim: types_pb2.LeadershipClaim | None = None
         self._joined: types_pb2.LeadershipClaim | None = None
@@ -339,13 +363,10 @@ class LeaderSearch:
         return is_later and self.leadership.is_acceptable(probe.answer)
 
     async def _ask_one(self, address: str) -> Probe:
-        calls, supported = self.transport.open(address), ours()
-        request = admin_pb2.GetRunRequest(
-            protocol_version=supported.oldest, newest_protocol_version=supported.newest_on_wire
-        )
+        calls = self.transport.open(address)
         try:
             async with self._runtime.limit(ASK_DEADLINE_S):
-                run = await calls.get_run(request)
+                run = await calls.get_run(run_request())
             return self._read(address, run, calls)
         except TimeoutError:
             text = f"no answer within {ASK_DEADLINE_S:.0f} s"
@@ -384,65 +405,12 @@ class LeaderSearch:
         return int(text)
 
 
-def search_for(
-    addresses: str | Sequence[str],
-    *,
-    name: str,
-    run_id: str = "",
-    security: Security = PLAINTEXT,
-    transport: Callable[[], Transport] | None = None,
-    connect: Callable[[str], Transport] | None = None,
-    runtime: Runtime | None = None,
-    on_move: Callable[[Move], None] | None = None,
-    connections: int = 0,
-) -> LeaderSearch:
-    """Validates the arguments and returns a ``LeaderSearch``.
-
-    Args:
-        addresses: ``host:port``, one or several, as a sequence or separated by commas.
-        name: the caller's name, for log lines.
-        run_id: the run to find. Empty accepts any run.
-        security: TLS and authentication settings.
-        transport: factory for a single fixed transport, used instead of ``addresses``.
-        connect: factory that opens a custom transport to a given address, instead of gRPC.
-        runtime: clock and random generator.
-        on_move: called on every switch to another synchronizer.
-        connections: see `GrpcTransport`.
-
-    Raises:
-        UsageError: ``CONFIG_INVALID`` for a malformed address. ``CONFIG_CONFLICT`` for plaintext
-            beyond loopback, or unless exactly one of ``addresses`` and ``transport`` is given.
-    """
-    if (transport is None) == (not addresses) or (transport is not None and connect is not None):
-        raise UsageError(Reason.CONFIG_CONFLICT, "give the synchronizer's address, or a transport")
-    known = ("",) if transport is not None else read_addresses(addresses)
-    for address in known if transport is None and connect is None else ():
-        check_target(address, security)
-
-    def dial(address: str) -> Transport:
-        if transport is not None:
-            return transport()
-        if connect is not None:
-            return connect(address)
-        return GrpcTransport(address, security, connections=connections)
-
-    return LeaderSearch(
-        name=name,
-        addresses=known,
-        connect=dial,
-        runtime=runtime,
-        run_id=run_id,
-        security=security if connect is None else Security(insecure=True),
-        may_learn=transport is None,
-        on_move=on_move,
-    )
+search_for = LeaderSearch
 
 
 async def _answers(tasks: Sequence[asyncio.Task[Probe]]) -> list[Probe]:
     """Cancels unfinished probes and returns the rest in address order, for determinism."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    await cancel(*tasks)
     return [task.result() for task in tasks if not task.cancelled()]
 
 

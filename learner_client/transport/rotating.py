@@ -160,13 +160,6 @@ class RotatingConnection:
     async def _calling(self) -> AsyncGenerator[ChannelStubs, None]:
         """Provides the channel for a new call, and counts the call until it ends."""
         count_call()
-        link = self._begun()
-        try:
-            yield link
-        finally:
-            await self._ended(link)
-
-    def _begun(self) -> ChannelStubs:
         self._security.look()
         link = self._link
         may_be_dead = link.num_control_dead != self._num_control_dead()
@@ -174,13 +167,13 @@ class RotatingConnection:
             self._left.add(link)
             link = self._link = self._opened()
         link.num_calls += 1
-        return link
-
-    async def _ended(self, link: ChannelStubs) -> None:
-        link.num_calls -= 1
-        for left in [left for left in self._left if not left.num_calls]:
-            self._left.discard(left)
-            await left.channel.close()
+        try:
+            yield link
+        finally:
+            link.num_calls -= 1
+            for left in [left for left in self._left if not left.num_calls]:
+                self._left.discard(left)
+                await left.channel.close()
 
 
 def _raise_closed() -> None:

@@ -9,15 +9,15 @@ import random
 from collections.abc import Sequence
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.wire import run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2
 from learner_client.config.environment import read_environment
 from learner_client.core.retry import Backoff
 from learner_client.transport.base import Transport
-from learner_client.transport.leaders import search_for
+from learner_client.transport.leaders import LeaderSearch
 
 _LOG = logging.getLogger(__name__)
 
@@ -33,11 +33,7 @@ async def fetch_settings(transport: Transport) -> RunSettings:
 
 async def fetch_run(transport: Transport) -> admin_pb2.GetRunResponse:
     """Like `fetch_settings`, but returns the whole description of the run."""
-    supported = ours()
-    request = admin_pb2.GetRunRequest(
-        protocol_version=supported.oldest, newest_protocol_version=supported.newest_on_wire
-    )
-    return await transport.get_run(request)
+    return await transport.get_run(run_request())
 
 
 def wait_for_settings(
@@ -65,7 +61,7 @@ def wait_for_settings(
 async def _wait(
     address: str | Sequence[str], timeout_s: float | None, *, security: Security
 ) -> RunSettings:
-    search = search_for(address, name="settings", security=security)
+    search = LeaderSearch(address, name="settings", security=security)
     backoff, last = Backoff(), None
     try:
         async with asyncio.timeout(timeout_s):

@@ -10,7 +10,7 @@ import pytest
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale import hub, learner, skipping
+from diloco_fleet.simulation.scale import exact, skipping
 from diloco_fleet.simulation.scale.baselines import BASELINES, all_reduce_s
 from diloco_fleet.simulation.scale.model import FleetModel
 from diloco_fleet.simulation.scale.simulate import ScaleOutcome, simulate
@@ -43,8 +43,8 @@ def random_fleet(seed: int) -> tuple[FleetModel, RunSettings]:
 
 
 def test_the_cores_are_those_of_server_and_client() -> None:
-    assert hub.SynchronizerCore is assembly.SynchronizerCore
-    assert learner.LearnerCore is exchange.LearnerCore
+    assert exact.SynchronizerCore is assembly.SynchronizerCore
+    assert exact.LearnerCore is exchange.LearnerCore
 
 
 def test_skipping_matches_the_exact_mode_or_refuses(monkeypatch) -> None:

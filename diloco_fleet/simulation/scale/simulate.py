@@ -19,8 +19,7 @@ from diloco_fleet.simulation.scale.decisions import (
     Merging,
     tally,
 )
-from diloco_fleet.simulation.scale.hub import Hub
-from diloco_fleet.simulation.scale.learner import SimulatedLearner
+from diloco_fleet.simulation.scale.exact import Hub, SimulatedLearner
 from diloco_fleet.simulation.scale.limits import check_run, check_size
 from diloco_fleet.simulation.scale.model import PARAMETER_BITS, FleetModel
 from diloco_fleet.simulation.scale.skipping import DisturbedError, skip_rounds

@@ -7,7 +7,8 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, TensorSpec
-from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.protocol import ours
+from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 
@@ -45,6 +46,13 @@ def inner_state_limit(layout: Layout) -> int:
     AdamW keeps 2 x; a small model's names may take more than its tensors.
     """
     return 4 * layout.num_parameters * _INNER_STATE_RATIO + _INNER_STATE_NAMES_BYTES
+
+
+def run_request() -> admin_pb2.GetRunRequest:
+    """Returns a request for the run's description, with the protocol versions that we speak."""
+    return admin_pb2.GetRunRequest(
+        protocol_version=ours().oldest, newest_protocol_version=ours().newest_on_wire
+    )
 
 
 def incarnation_from(message: types_pb2.Incarnation) -> Incarnation:

@@ -81,7 +81,7 @@ def test_synchronizer_journals_are_read_after_learner_metrics(
 
 
 def test_sample_uses_container_names() -> None:
-    seen = LearnerSeen(state="live", incarnation=(1, 1), local_step=3, accepted=2, silent_s=0.0)
+    seen = LearnerSeen(state="live", incarnation=(1, 1), accepted=2, silent_s=0.0)
     sample = Sample(at_s=1.0, running=frozenset(), learners={"amber": seen, "stranger": seen})
     assert with_names(sample, {"amber": "learner-0"}).learners == {"learner-0": seen}
 

@@ -325,9 +325,7 @@ def test_ineffective_partition_is_detected(cluster: Cluster, silent_s: float, sa
     groups = (("learner-1",), ("synchronizer-0",))
     partitions.cut(Begin(number=0, fault=CUT_OFF, groups=groups), undoings.append)
     for at_s in (100.0, 120.0):
-        learner = LearnerSeen(
-            state="live", incarnation=(1, 1), local_step=1, accepted=1, silent_s=silent_s
-        )
+        learner = LearnerSeen(state="live", incarnation=(1, 1), accepted=1, silent_s=silent_s)
         partitions.watch(
             Sample(
                 at_s=at_s,

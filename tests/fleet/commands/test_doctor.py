@@ -271,7 +271,7 @@ async def test_a_budget_that_is_spent_is_not_taken_for_a_bad_link(monkeypatch):
 
 
 async def test_incompatible_protocols_fail_and_name_the_side_to_upgrade(monkeypatch):
-    monkeypatch.setattr(client, "ours", lambda: ProtocolRange(8, 9))
+    monkeypatch.setattr("decoupled_diloco.rpc.wire.ours", lambda: ProtocolRange(8, 9))
     async with serving() as fleet:
         found = await doctor(fleet.address, code=65)
     assert "upgrade the synchronizer first" in found["versions"]["remedy"]

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 
 from decoupled_diloco.telemetry.waits import WaitTime
-from diloco_fleet.report.figures import compute_report
+from diloco_fleet.report.figures import compute_report, wait_times
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.report.waiting import wait_times
 
 
 def wait(time: float, subject: str, reason: str, detail: str = "") -> dict[str, object]:

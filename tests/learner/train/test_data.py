@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -22,8 +21,6 @@ from learner_client.train.data import (
     LeasedBatches,
     ShardedBatches,
     num_windows,
-    num_windows_of_shard,
-    require_batches,
 )
 
 
@@ -96,13 +93,13 @@ def test_windows_of_a_shard_are_counted_as_they_are_dealt(
     num_tokens: int, length: int, num_shards: int
 ) -> None:
     dealt = Counter(w % num_shards for w in range(max(num_tokens - 1, 0) // length))
+    sizes = {"num_shards": num_shards, "batch_size": 1, "sequence_length": length}
     for shard in range(num_shards):
-        assert (
-            num_windows_of_shard(
-                num_tokens, sequence_length=length, shard=shard, num_shards=num_shards
-            )
-            == dealt[shard]
-        )
+        if dealt[num_shards - 1]:
+            assert batches(shard, num_tokens, **sizes).num_windows == dealt[shard]
+        else:
+            with pytest.raises(UsageError, match="give a shard 0 sequences"):
+                batches(shard, num_tokens, **sizes)
 
 
 def test_epochs_differ_and_seeds_differ() -> None:
@@ -118,45 +115,18 @@ def test_resuming_equals_never_stopping() -> None:
     first = batches()
     for _ in range(17):
         first.next_batch()
-    state = json.loads(json.dumps(first.state_dict()))
     second = batches()
-    second.load_state_dict(state)
+    second.position = first.position
     resumed = [second.next_batch()[0] for _ in range(23)]
     assert all(torch.equal(a, b) for a, b in zip(expected[17:], resumed, strict=True))
     third = batches()
     third.position = 39
     assert torch.equal(third.next_batch()[0], expected[39])
-    assert third.epoch == pytest.approx(40 * 4 / 34)
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"shard": 1},
-        {"batch_size": 5},
-        {"sequence_length": 9},
-        {"seed": 8},
-        {"num_shards": 4},
-        {"num_tokens": 1101},
-    ],
-)
-def test_a_position_of_another_geometry_is_refused(change: dict[str, int]) -> None:
-    state = batches(**change).state_dict()
-    with pytest.raises(UsageError, match="resume with the settings") as caught:
-        batches().load_state_dict(state)
-    assert caught.value.reason == Reason.CONFIG_CONFLICT
-
-
-@pytest.mark.parametrize("position", [-1, 1.5, None, "3"])
-def test_an_invalid_position_is_refused(position: Any) -> None:
-    with pytest.raises(UsageError) as caught:
-        batches().load_state_dict({**batches().state_dict(), "position": position})
-    assert caught.value.reason == Reason.CONFIG_INVALID
 
 
 def test_a_shard_without_a_full_batch_is_refused_with_the_numbers() -> None:
     enough = 3 * 4 * 10 + 1
-    require_batches(enough, sequence_length=10, batch_size=4, num_shards=3)
+    assert batches(2, num_tokens=enough).num_windows == 4
     with pytest.raises(UsageError, match=f"need {enough} tokens") as caught:
         batches(num_tokens=enough - 1)
     assert caught.value.reason == Reason.DATA_EMPTY

@@ -20,7 +20,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.protocol import ours
 from learner_client.train.device import compute_precision, resolve_device
 from learner_client.train.loop import ScheduleClock
-from learner_client.train.model import ModelConfig, build_model, num_parameters, token_loss
+from learner_client.train.model import ModelConfig, build_model, token_loss
 from learner_client.train.optimizer import build_optimizer, set_learning_rate
 from learner_client.train.presets import PRESETS
 from learner_client.train.schedule import learning_rate_at
@@ -212,7 +212,7 @@ def test_presets_have_the_sizes_they_promise(preset: str, low: float, high: floa
     with torch.device("meta"):
         config = ModelConfig.from_preset(preset, vocab_size=256, sequence_length=128)
         model = build_model(config, seed=0) if preset == "tiny" else _meta_model(config)
-    assert low <= num_parameters(model) <= high
+    assert low <= sum(x.numel() for x in model.parameters()) <= high
 
 
 def _meta_model(config: ModelConfig) -> torch.nn.Module:

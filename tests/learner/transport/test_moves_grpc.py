@@ -20,7 +20,7 @@ from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from learner_client.model.parameters import ModuleParameters
 from learner_client.sync.observer import Observer
 from learner_client.transport import GrpcTransport
-from learner_client.transport.leaders import search_for
+from learner_client.transport.leaders import LeaderSearch
 from tests.support.learner.scripted_synchronizer import until
 from tests.support.learner.served_synchronizer import Served, served
 
@@ -147,7 +147,7 @@ async def test_an_observer_moves_as_learners_do(how):
         service.layout = layout
         for fragment in layout.fragments:
             service.seed(fragment.index, torch.zeros(fragment.num_elements))
-        search = search_for([first.address, second.address], name="observer")
+        search = LeaderSearch([first.address, second.address], name="observer")
         copies = aiter(Observer(search, layout, service.settings).follow())
         assert {v.term for v in (await anext(copies)).versions} == {1}
         second.service.term = 2

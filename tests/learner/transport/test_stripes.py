@@ -21,7 +21,7 @@ from learner_client.sync import striped_push, striped_watch
 from learner_client.sync.observer import Observer
 from learner_client.sync.push_messages import send
 from learner_client.transport import GrpcTransport
-from learner_client.transport.leaders import search_for
+from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.stripes import connections_for
 from synchronizer_server.leader import watching
 from tests.support.synchronizer import fake_learner
@@ -62,7 +62,7 @@ class Rig:
             return open_channel(link.address, purpose, security)
 
         self.transport = GrpcTransport(fleet.address, opener=opener, connections=connections)
-        self.search = search_for("", name="observer", transport=lambda: self.transport)
+        self.search = LeaderSearch("", name="observer", transport=lambda: self.transport)
         self.observer = Observer(self.search, fleet.layout, fleet.settings)
 
     def carried(self, way):

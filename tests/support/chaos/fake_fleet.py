@@ -91,7 +91,6 @@ class FakeFleet:
             name: LearnerSeen(
                 state=self.states.get(name, "live"),
                 incarnation=(self.joined[name], self.lives[name]),
-                local_step=self.accepted[name],
                 accepted=self.accepted[name],
                 silent_s=self.silent_s.get(name, 0.1),
             )
