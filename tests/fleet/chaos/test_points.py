@@ -74,7 +74,6 @@ def test_a_wall_clock_is_wrong_for_one_process_and_a_while(
     environment = points.environment()
     now = [1000.0]
     monkeypatch.setattr(fault_points.time, "time", lambda: now[0])
-    monkeypatch.setattr(points, "_wall", lambda: now[0])
     monkeypatch.setattr(fault_points, "_faults", None)
     fault_points.arm({VARIABLE: for_process(environment[VARIABLE], "learner-1")})
     path = tmp_path / "learner-1.jsonl"
