@@ -26,7 +26,7 @@ from learner_client.train.export import export_trained
 from learner_client.train.exporter import run_exporter
 from learner_client.train.setup import Setup, setup_of
 from learner_client.train.stopping import StopRequest
-from learner_client.transport.leaders import search_for
+from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.run_info import wait_for_settings
 
 logger = logging.getLogger(__name__)
@@ -173,7 +173,7 @@ async def _run(
     evaluator: Evaluator, settings: EvaluatorSettings, stop: StopRequest, *, seed_known: bool
 ) -> int:
     stop.defer_exit()
-    search = search_for(
+    search = LeaderSearch(
         settings.address,
         name="evaluator",
         run_id=evaluator.run.run_id,
@@ -239,7 +239,7 @@ def run_evaluator(settings: EvaluatorSettings, stop: StopRequest) -> int:
 
 async def _holds_other_model(evaluator: Evaluator, settings: EvaluatorSettings) -> bool:
     """Whether a user's script has seeded a run that was prepared for the shipped trainer."""
-    search = search_for(settings.address, name="evaluator", security=settings.security())
+    search = LeaderSearch(settings.address, name="evaluator", security=settings.security())
     try:
         return (await search.find()).layout_fingerprint not in {"", evaluator.layout.fingerprint}
     finally:

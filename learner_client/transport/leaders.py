@@ -405,9 +405,6 @@ class LeaderSearch:
         return int(text)
 
 
-search_for = LeaderSearch
-
-
 async def _answers(tasks: Sequence[asyncio.Task[Probe]]) -> list[Probe]:
     """Cancels unfinished probes and returns the rest in address order, for determinism."""
     await cancel(*tasks)
