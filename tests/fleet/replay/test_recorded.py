@@ -136,7 +136,7 @@ async def disturbed(folder, **run):
         await bench.session.sync(bench.engine.send_to)
         await bench.run(8, "ab")
         assert bench.learners["c"].trace.to_send().first > 0, "acknowledged"
-        exchange = bench.learners["c"]._exchange
+        exchange = bench.learners["c"]._session.exchange
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(exchange._pending, "take", list)  # its updates are late
             await bench.run(4)
@@ -283,7 +283,7 @@ async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, code
         await bench.run(8)
         for num_missed in (4, 12):
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(bench.learners["c"]._exchange._pending, "take", list)
+                patch.setattr(bench.learners["c"]._session.exchange._pending, "take", list)
                 await bench.run(num_missed, "ab")
                 await bench.run(4)
             await bench.run(8)
