@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
 
+import fsspec
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, s3_upload
+from decoupled_diloco.storage.s3_upload import PARALLEL_PARTS
 from decoupled_diloco.values.urls import Url
 
 s3fs = pytest.importorskip("s3fs")
@@ -24,12 +28,16 @@ class Handler(BaseHTTPRequestHandler):
         content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.awake.wait()
         status, body = 200, b"<Result><UploadId>1</UploadId></Result>"
+        number = int(parse_qs(urlsplit(self.path).query).get("partNumber", [0])[0])
         if self.command == "PUT" and self.server.refusals:
             status, body = self.server.refusals.pop(), b"<Error><Code>Busy</Code></Error>"
         elif self.command == "PUT":
-            self.server.parts.append(content)
+            self.server.on_part(number)
+            self.server.parts[number] = content
+        else:
+            self.server.others.append((self.command, content))
         self.send_response(status)
-        self.send_header("ETag", '"1"')
+        self.send_header("ETag", f'"{number}"')
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -65,7 +73,8 @@ def server():
 
 @pytest.fixture
 def s3(server):
-    server.refusals, server.parts, server.awake = [], [], threading.Event()
+    server.refusals, server.parts, server.awake = [], {}, threading.Event()
+    server.others, server.on_part = [], lambda _: None
     server.awake.set()
     return server
 
@@ -73,7 +82,7 @@ def s3(server):
 def test_an_upload_survives_passing_errors(s3):
     s3.refusals += [429, 500, 502, 503, 504, 500, 503]
     objects.write(OBJECT, [b"weights"])
-    assert s3.parts == [b"weights"]
+    assert s3.parts == {1: b"weights"}
 
 
 def test_an_upload_fails_after_eight_attempts(s3):
@@ -83,13 +92,68 @@ def test_an_upload_fails_after_eight_attempts(s3):
     assert (caught.value.reason, len(s3.refusals)) == (Reason.STORAGE_FAILED, 1)
 
 
-def test_all_parts_but_the_last_have_one_size(s3, monkeypatch):
+@pytest.fixture
+def small_parts(s3, monkeypatch):
+    """Makes parts of 6 MiB."""
     monkeypatch.setattr(objects, "BLOCK_BYTES", 2 << 20)
-    monkeypatch.setitem(vars(objects._resolve(OBJECT)[0]), "default_block_size", 5 << 20)
+    monkeypatch.setattr(s3_upload, "PART_BYTES", 5 << 20)
+
+
+def test_all_parts_but_the_last_have_one_size(s3, small_parts):
     blocks = [os.urandom(size << 18) for size in (3, 18, 7, 26, 1, 24)]
     objects.write(OBJECT, blocks)
-    assert [len(x) >> 18 for x in s3.parts] == [24, 24, 24, 7]
-    assert b"".join(s3.parts) == b"".join(blocks)
+    parts = [x for _, x in sorted(s3.parts.items())]
+    assert [len(x) >> 18 for x in parts] == [24, 24, 24, 7]
+    assert b"".join(parts) == b"".join(blocks)
+
+
+def test_a_huge_object_goes_on_in_larger_parts(s3, small_parts, monkeypatch):
+    monkeypatch.setattr(s3_upload, "_NUM_SMALL_PARTS", 2)
+    objects.write(OBJECT, [bytes(20 << 20)])
+    assert {number: len(x) >> 20 for number, x in s3.parts.items()} == {1: 6, 2: 6, 3: 8}
+
+
+def test_a_configured_block_size_is_the_size_of_a_part(s3, small_parts, monkeypatch):
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"default_block_size": 8 << 20})
+    objects.write(OBJECT, [bytes(10 << 20)])
+    assert {number: len(x) >> 20 for number, x in s3.parts.items()} == {1: 8, 2: 2}
+
+
+def test_parts_travel_together_and_are_listed_in_order(s3, small_parts):
+    """The first part ends only once the last has begun, so all others have passed beside it."""
+    last_began, count = threading.Event(), PARALLEL_PARTS + 2
+    waits = []
+
+    def on_part(number):
+        if number == 1:
+            waits.append(last_began.wait(20))
+        elif number == count:
+            last_began.set()
+
+    s3.on_part = on_part
+    objects.write(OBJECT, [bytes(6 << 20)] * count)
+    listed = re.findall(rb"<PartNumber>(\d+)</PartNumber><ETag>\D+(\d+)", s3.others[-1][1])
+    assert (waits, listed) == ([True], [(b"%d" % x, b"%d" % x) for x in range(1, count + 1)])
+
+
+def test_an_upload_reads_no_further_than_the_parts_in_flight(s3, small_parts):
+    def blocks():
+        for _ in range(3 * PARALLEL_PARTS):
+            taken.append(bytes(6 << 20))
+            yield taken[-1]
+
+    taken, counts = [], []
+    full = threading.Barrier(PARALLEL_PARTS, lambda: counts.append(len(taken)), timeout=20)
+    s3.on_part = lambda _: full.wait()
+    objects.write(OBJECT, blocks())
+    assert counts == [PARALLEL_PARTS, 2 * PARALLEL_PARTS, 3 * PARALLEL_PARTS]
+
+
+def test_a_refused_part_aborts_the_upload(s3, small_parts):
+    s3.refusals.append(400)
+    with pytest.raises(DilocoError):
+        objects.write(OBJECT, [bytes(6 << 20)] * 2)
+    assert [method for method, _ in s3.others] == ["POST", "DELETE"]
 
 
 def test_the_check_at_a_start_does_not_wait_for_a_silent_server(s3, monkeypatch, caplog):

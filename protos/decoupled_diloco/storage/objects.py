@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.s3_upload import S3Upload
 from decoupled_diloco.values.urls import Url
 
 logger = logging.getLogger(__name__)
@@ -151,7 +152,8 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
     shown = shown or url
     with _errors(shown, "writing"):
         filesystem, path = _resolve(url)
-        upload = (_ObjectUpload if _is_object_store(filesystem) else _FileUpload)(filesystem, path)
+        kind = _ObjectUpload if _is_object_store(filesystem) else _FileUpload
+        upload = (S3Upload if url.scheme in _S3 else kind)(filesystem, path)
     is_committed = False
 
     def commit() -> None:
@@ -163,9 +165,9 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
     try:
         for piece in _aligned(blocks):
             with _errors(shown, "writing"):
-                upload.file.write(piece)
+                upload.write(piece)
         with _errors(shown, "writing"):
-            upload.file.close()
+            upload.close()
         yield commit
     finally:
         if not is_committed:
@@ -176,8 +178,8 @@ def staged(url: Url, blocks: Blocks, *, shown: Url | None = None) -> Iterator[Ca
 def _aligned(blocks: Blocks) -> Iterator[memoryview]:
     """Yields the content in pieces of `BLOCK_BYTES`; only the last may be shorter.
 
-    fsspec sends its whole buffer as one part when a write fills it. These pieces fill it to the
-    same size each time, and Cloudflare R2 refuses parts of different sizes.
+    An upload sends its whole buffer as one part when a write fills it. These pieces fill it to
+    the same size each time, and Cloudflare R2 refuses parts of different sizes.
     """
     pending = bytearray()
     for block in blocks:
@@ -194,17 +196,18 @@ def _aligned(blocks: Blocks) -> Iterator[memoryview]:
 
 
 class _ObjectUpload:
-    """A multipart upload, which the server assembles on commit."""
+    """An upload to a store other than S3, which assembles it on commit."""
 
     def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401 - fsspec has no types
-        self.file = filesystem.open(path, "wb", autocommit=False)
+        self._file = filesystem.open(path, "wb", autocommit=False)
+        self.write, self.close = self._file.write, self._file.close
 
     def commit(self) -> None:
-        self.file.commit()
+        self._file.commit()
 
     def discard(self) -> None:
-        self.file.closed = True  # Otherwise it would upload its last block when it is collected.
-        self.file.discard()
+        self._file.closed = True  # Otherwise it would upload its last block when it is collected.
+        self._file.discard()
 
 
 class _FileUpload:
@@ -215,13 +218,14 @@ class _FileUpload:
         self._filesystem, self._path = filesystem, path
         self._temporary = f"{folder}/.{name}.{secrets.token_hex(4)}.tmp"
         filesystem.makedirs(folder, exist_ok=True)
-        self.file = filesystem.open(self._temporary, "wb")
+        self._file = filesystem.open(self._temporary, "wb")
+        self.write, self.close = self._file.write, self._file.close
 
     def commit(self) -> None:
         self._filesystem.mv(self._temporary, self._path)
 
     def discard(self) -> None:
-        with contextlib.closing(self.file):
+        with contextlib.closing(self._file):
             self._filesystem.rm_file(self._temporary)
 
 
