@@ -6,8 +6,7 @@ import gc
 import os
 import signal
 from collections import Counter
-from collections.abc import Iterator
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
