@@ -32,6 +32,7 @@ from learner_client.step import termination
 from learner_client.step.hooks import GlobalSchedule, StepHooks
 from learner_client.step.probe import LoopProbe
 from learner_client.step.watchdog import Watchdog
+from learner_client.sync.carrier import DividedModel
 
 _ADOPT_S: Final = 10.0
 
@@ -75,7 +76,7 @@ class Participant(ABC):
 
     def _open_session(
         self,
-        parameters: Parameters,
+        parameters: Parameters | DividedModel,
         registry: Registry | None,
         training_state: Callable[[], TrainingState] | None = None,
     ) -> bool:

@@ -42,7 +42,7 @@ from learner_client.step.probe import LoopProbe
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync, Fetched
-from learner_client.sync.carrier import carrier_of
+from learner_client.sync.carrier import DividedModel, carrier_of
 from learner_client.sync.link import Identity
 from learner_client.sync.local import LocalRun
 from learner_client.sync.state_manager import StateManager, StateOptions
@@ -95,7 +95,7 @@ class Session:
     def __init__(
         self,
         options: LearnerOptions,
-        parameters: Parameters,
+        parameters: Parameters | DividedModel,
         registry: Registry | None,
         *,
         probe: LoopProbe,
@@ -122,14 +122,15 @@ class Session:
             options.journal, options.metrics_address, options.on_change, options.on_move
         )
         self.exchange = exchange = Exchange(name, on_change=self._monitor.on_change)
-        exchange.is_divided = carrier_of(parameters).is_divided
+        exchange.is_divided = isinstance(parameters, DividedModel)
+        self._carrier = carrier_of(parameters)
         exchange.idle_seconds = lambda: watchdog.idle_s
         self.metrics = LearnerCollector(name, exchange, meter, security)
         self._is_metrics_public = security.insecure or client.is_page_open
 
         self.parameters, self.probe = parameters, probe
         self._model = parameters if isinstance(parameters, KnowsModel) else None
-        self._boundary = Boundary(name, parameters, exchange)
+        self._boundary = Boundary(name, self._carrier, exchange)
         self._divergence = DivergenceGuard(name, exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())
         shared = None if options.is_local else buffers
@@ -382,14 +383,14 @@ class Session:
         frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._options.settings) is not None:
             self.states.restore(RunFacts())
-            return LocalRun(self.exchange, self.parameters, settings, self.states.saved, frozen)
+            return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
         self._frozen_check.watch(tensor.name for tensor in frozen)
         names = export_names_of(self.parameters)
         return Worker(
             exchange=self.exchange,
-            parameters=self.parameters,
+            carrier=self._carrier,
             identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
             search=self._search,
             runtime=self._options.runtime,

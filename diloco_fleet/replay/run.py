@@ -12,7 +12,7 @@ import torch
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.kernels import Coded, Sum, Term, Vector
+from decoupled_diloco.kernels import Coded, Floats, Sum, Term, Vector
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
@@ -150,7 +150,7 @@ class _Stage:
         self._uses.update(script.final)
         self._states: dict[Name, _Kept] = {}
         self._taken: dict[Copy, Tensors] = {}
-        self._feedback: dict[str, Feedback] = defaultdict(Feedback)
+        self._feedback: dict[str, Feedback[Floats]] = defaultdict(Feedback)
         for p in range(layout.num_fragments):
             state = FragmentState.seeded(floats_of(vector_of(seed, layout, p)))
             self._keep(Name(p, 0, 0), _Kept(state), "the seed")

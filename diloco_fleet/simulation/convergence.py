@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import numpy as np
+
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
@@ -129,7 +131,7 @@ def _check_end_state(fleet: Fleet) -> set[tuple[int, Version]]:
     )
     for learner in fleet.learners:
         for fragment, update in learner.held.items():
-            oracle.on_update_received(fragment, update.version, update.vector.numpy())
+            oracle.on_update_received(fragment, update.version, np.asarray(update.vector))
     for synchronizer in fleet.synchronizers:
         _check_shards(fleet, synchronizer, versions)
         has_reason = synchronizer is leader or synchronizer.leadership.core.why_waiting

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from decoupled_diloco.codecs import payload_digest
@@ -22,7 +23,7 @@ from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.rpc import stream_of
 from learner_client import Learner, Runtime
 from learner_client.core.learner_core import PullRequest, Stamp
-from learner_client.model.captures import PushWork
+from learner_client.model.captures import HostCapture, PushWork
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 from learner_client.transport.grpc import GrpcTransport
@@ -153,12 +154,13 @@ class SimulatedLearner(Process):
     def _on_update(self, _: None, update: Update) -> None:
         self.held[update.fragment] = update
         self.environment.oracle.on_update_received(
-            update.fragment, update.version, update.vector.numpy()
+            update.fragment, update.version, np.asarray(update.vector)
         )
 
     def _on_pull(self, work: object, pull: PullRequest) -> None:
         if not isinstance(work, PushWork):
             return
+        assert isinstance(work.capture, HostCapture), "no island is simulated"
         stamp, model = work.answer.stamp, self._model
         first, last = model.written_at[pull.fragment], stamp.totals.num_steps
         uncredited = last - max(first, self._accepted_at.get(pull.fragment, 0))

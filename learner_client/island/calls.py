@@ -137,7 +137,7 @@ class Calls:
     ) -> list[Message]:
         """Runs a job on all ranks, and returns their results by rank. It blocks.
 
-        The caller must keep the tokens of the values that the job uses until this returns.
+        The caller must keep the handles of the values that the job uses until this returns.
 
         Raises:
             DilocoError: the first rank's error, or ``UNAVAILABLE`` if a rank is lost.
@@ -160,7 +160,7 @@ class Calls:
         Args:
             name: the transfer.
             *arguments: JSON values.
-            keep: the tokens of the values that it uses. They outlast a cancellation.
+            keep: the handles of the values that it uses. They outlast a cancellation.
         """
         with self._watching():
             number, answers = self._post(name, arguments, {}, keep)

@@ -12,17 +12,13 @@ import hashlib
 import itertools
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
-import numpy as np
-import torch
-
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads, payload_digest
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.kernels import Floats
-from decoupled_diloco.layout import Fragment
+from decoupled_diloco.layout import Fragment, TensorSpec
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of_slabs
@@ -33,8 +29,8 @@ from learner_client.island.messages import Message
 from learner_client.island.mover import FragmentMover
 from learner_client.island.parts import Part
 from learner_client.island.shares import relayed
-from learner_client.model.captures import PushWork
-from learner_client.model.parameters import Parameters
+from learner_client.model.captures import Capture
+from learner_client.model.handles import Handle, PublishedHandle, ResidualHandle
 from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
 from learner_client.sync.push_messages import Parts, combined, count_shards, encode_for, ranges_at
 from learner_client.sync.routes import Routes
@@ -48,17 +44,11 @@ _MOST_RETRY_S: Final = 60.0
 """Seconds between the attempts of ranks that cannot reach the leader."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Fetched:
-    num_bytes: int
-    apply: Callable[[Version, torch.Tensor | None], torch.Tensor]
-
-
-class IslandCarrier(Carrier):
-    """The `Carrier` of an island. Its tensors and arrays are empty tokens of ``calls.held``.
+class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
+    """The `Carrier` of an island. Its values are handles of ``calls.held``.
 
     Args:
-        parameters: the island's parameters.
+        tensors: the trainable tensors of the whole model.
         calls: the island's background channel.
         connections: this rank's connections; None if the other ranks are not to connect.
         mover: moves fragments between the model and the ranks' ranges.
@@ -67,16 +57,14 @@ class IslandCarrier(Carrier):
         are_connected: whether all ranks reach the leader.
     """
 
-    is_divided = True
-
     def __init__(
         self,
-        parameters: Parameters,
+        tensors: tuple[TensorSpec, ...],
         calls: Calls,
         connections: Connections | None,
         mover: FragmentMover,
     ) -> None:
-        super().__init__(parameters)
+        self._tensors = tensors
         self._calls, self._held, self._mover = calls, calls.held, mover
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
@@ -84,6 +72,11 @@ class IslandCarrier(Carrier):
         self._name = self._logged = ""
         self.are_connected = False
         self._probing: asyncio.Task[None] | None = None
+
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """See ``Carrier``."""
+        return self._tensors
 
     # -- the ranks' connections ------------------------------------------------------------
 
@@ -106,7 +99,7 @@ class IslandCarrier(Carrier):
             await cancel(probing)
 
     async def transfer(self, name: str, *arguments: object, value: object) -> list[Any]:
-        """Runs one of the `Connections`' transfers on all ranks, with the token of its value."""
+        """Runs one of the `Connections`' transfers on all ranks, with the handle of its value."""
         assert self._session is not None, "connected"
         number = self._held.number(value)
         return await self._calls.transfer(name, *self._session, *arguments, number, keep=value)
@@ -153,16 +146,25 @@ class IslandCarrier(Carrier):
 
     # -- published copies ------------------------------------------------------------------
 
-    def read(self, fragment: Fragment) -> torch.Tensor:
+    def read(self, fragment: Fragment) -> PublishedHandle:
         """See ``Carrier``."""
-        copy, vector, number = self._held.new_token(), self._held.new_token(), self._held.number
+        copy, published = self._held.add(Handle()), self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
-        self._calls.run("publish", fragment.index, number(copy), number(vector))
-        return vector
+        number = self._held.number
+        self._calls.run("publish", fragment.index, number(copy), number(published))
+        return published
 
-    def digest(self, fragment: Fragment, vector: torch.Tensor) -> bytes:
+    def write(self, fragment: Fragment, published: PublishedHandle) -> None:
+        """See ``Carrier``. It waits for the other ranks only if the update was not staged."""
+        self._mover.write(fragment, published)
+
+    def capture(self, fragment: Fragment, capture: Capture) -> None:
+        """See ``Carrier``. Each rank keeps its blocks until a push needs them."""
+        self._mover.copy(fragment, self._held.add(capture))
+
+    def digest(self, fragment: Fragment, published: PublishedHandle) -> bytes:
         """See ``Carrier``."""
-        replies = self._calls.run("digest", self._held.number(vector))
+        replies = self._calls.run("digest", self._held.number(published))
         return self._joined_digest(fragment, replies)
 
     def _joined_digest(self, fragment: Fragment, replies: Sequence[Message]) -> bytes:
@@ -171,23 +173,30 @@ class IslandCarrier(Carrier):
 
     # -- pushes ----------------------------------------------------------------------------
 
-    def encode_seed(self, fragment: Fragment, vector: torch.Tensor, wanted: PushFormat) -> Encoded:
+    def encode_seed(
+        self, fragment: Fragment, published: PublishedHandle, wanted: PushFormat
+    ) -> Encoded:
         """See ``Carrier``."""
-        return self._encode(fragment, wanted, base=vector)
+        return self._encode(fragment, wanted, base=published)
 
     def encode_push(
-        self, fragment: Fragment, work: PushWork, owed: Floats | None, wanted: PushFormat
+        self,
+        fragment: Fragment,
+        base: PublishedHandle,
+        local: Capture,
+        owed: ResidualHandle | None,
+        wanted: PushFormat,
     ) -> Encoded:
         """See ``Carrier``."""
         has_feedback = wanted.feedback_decay is not None
-        residual = self._held.add(np.empty(0, np.float32)) if has_feedback else None
-        values = {"base": work.base, "copy": work.capture, "owed": owed, "residual": residual}
+        residual = self._held.add(ResidualHandle()) if has_feedback else None
+        values = {"base": base, "copy": local, "owed": owed, "residual": residual}
         return self._encode(fragment, wanted, **values)._replace(residual=residual)
 
-    def _encode(self, fragment: Fragment, wanted: PushFormat, **tokens: object) -> Encoded:
+    def _encode(self, fragment: Fragment, wanted: PushFormat, **handles: object) -> Encoded:
         parts = self._mover.parts(fragment, count_shards(wanted.shards))
-        payloads = self._held.new_token() if self._is_direct(parts, wanted.max_parts) else None
-        use = self._held.numbers(**tokens, payloads=payloads)
+        payloads = self._held.add(Handle()) if self._is_direct(parts, wanted.max_parts) else None
+        use = self._held.numbers(**handles, payloads=payloads)
         replies = self._calls.run("encode", fragment.index, asdict(wanted), use)
         described = [iter(x.value[0]) for x in replies]
         frozen = sorted(set.intersection(*(set(x.value[1]) for x in replies)))
@@ -207,7 +216,7 @@ class IslandCarrier(Carrier):
         shards: Sequence[str],
         parts: Sequence[Part],
         encodings: Sequence[types_pb2.Encoding],
-        payloads: torch.Tensor,
+        payloads: Handle,
         routes: Routes,
         header: pb.PushHeader,
         upload: Upload,
@@ -231,14 +240,14 @@ class IslandCarrier(Carrier):
                 await routes.upload(key, part_payload(part, encoding, payload, shards), own)
         upload.record_sent()
 
-    def _take_payloads(self, payloads: torch.Tensor) -> list[Message]:
+    def _take_payloads(self, payloads: Handle) -> list[Message]:
         return self._calls.run("payloads", self._held.number(payloads))
 
     # -- updates ---------------------------------------------------------------------------
 
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
-    ) -> Fetched | None:
+    ) -> Fetched[PublishedHandle] | None:
         """See ``Carrier``."""
         if not self._mover.is_planned(fragment):
             await asyncio.to_thread(self._mover.plan, fragment)
@@ -252,29 +261,29 @@ class IslandCarrier(Carrier):
         if (ranges := await routes.fetch(header, request, spans)) is None:
             return None
 
-        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
+        def apply(result: Version, held: PublishedHandle | None) -> PublishedHandle:
             return self._relay(fragment, parts, [change_of(x) for x in ranges], result, held)
 
-        return _Fetched(sum(x.num_bytes for x in ranges), apply)
+        return Fetched(sum(x.num_bytes for x in ranges), apply)
 
     async def _fetch_parts(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
-    ) -> Fetched | None:
-        fetched = self._held.new_token()
+    ) -> Fetched[PublishedHandle] | None:
+        fetched = self._held.add(Handle())
         sizes = await self.transfer("fetch", to_text(header), to_text(request), value=fetched)
         if None in sizes:
             return None
         routes.record_chunk((fragment.index, "parts"), sum(sizes))
 
-        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
+        def apply(result: Version, held: PublishedHandle | None) -> PublishedHandle:
             run = partial(self._calls.run, "apply fetched", self._held.number(fetched))
             return self._apply(run, fragment, result, held)
 
-        return _Fetched(sum(sizes), apply)
+        return Fetched(sum(sizes), apply)
 
     def apply(
-        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
-    ) -> torch.Tensor:
+        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, PublishedHandle] | None
+    ) -> PublishedHandle:
         """See ``Carrier``."""
         change, parts = update.change(held), self._mover.parts(fragment)
         base = None if held is None else held[1]
@@ -286,8 +295,8 @@ class IslandCarrier(Carrier):
         parts: Sequence[Part],
         changes: Sequence[RangeChange],
         result: Version,
-        held: torch.Tensor | None,
-    ) -> torch.Tensor:
+        held: PublishedHandle | None,
+    ) -> PublishedHandle:
         rows, data = relayed(parts, changes)
         run = partial(self._calls.run, "apply relayed", rows, data=data)
         return self._apply(run, fragment, result, held)
@@ -297,24 +306,24 @@ class IslandCarrier(Carrier):
         run: Callable[[int, dict[str, int]], Sequence[Message]],
         fragment: Fragment,
         result: Version,
-        held: torch.Tensor | None,
-    ) -> torch.Tensor:
+        held: PublishedHandle | None,
+    ) -> PublishedHandle:
         """Runs a job that applies and stages an update, and checks the whole fragment's digest."""
-        vector = self._held.new_token()
-        with self._mover.staging(fragment, vector) as blocks:
+        published = self._held.add(PublishedHandle())
+        with self._mover.staging(fragment, published) as blocks:
             replies = run(
-                fragment.index, self._held.numbers(base=held, result=vector, blocks=blocks)
+                fragment.index, self._held.numbers(base=held, result=published, blocks=blocks)
             )
             if DigestKind.of(result.digest) is DigestKind.XXH3:
                 digest = self._joined_digest(fragment, replies)
             else:
-                digest = self._sha256(fragment, vector)
+                digest = self._sha256(fragment, published)
             check_digest(fragment.index, digest, result)
-        return vector
+        return published
 
-    def _sha256(self, fragment: Fragment, vector: torch.Tensor) -> bytes:
+    def _sha256(self, fragment: Fragment, published: PublishedHandle) -> bytes:
         """SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other."""
-        hashed, number = hashlib.sha256(), self._held.number(vector)
+        hashed, number = hashlib.sha256(), self._held.number(published)
         for rank, *_ in self._mover.parts(fragment):
             hashed.update(self._calls.run("values", number, rank)[rank].data[0])
         return hashed.digest()

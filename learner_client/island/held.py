@@ -8,16 +8,15 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
-import torch
-
 T = TypeVar("T")
 
 
 class Held:
     """This rank's share of each value, by number.
 
-    On rank 0, any object can be the *token* of a value. The ranks keep their shares for as long as
-    the token exists, so the learner's own references decide what is kept, as in one process.
+    On rank 0, a `Handle`, or an object that describes the value, stands for it. The ranks keep
+    their shares for as long as that handle exists, so the learner's own references decide what is
+    kept, as in one process.
 
     Attributes:
         shares: this rank's shares.
@@ -30,26 +29,22 @@ class Held:
         # Finalizers run in any thread at any time, so they take no lock.
         self._released: deque[int] = deque()
 
-    def add(self, token: T) -> T:
-        """Makes an object the token of a new value, and returns it."""
-        self._numbers[id(token)] = next(self._counter)
-        weakref.finalize(token, self._release, id(token)).atexit = False
-        return token
+    def add(self, handle: T) -> T:
+        """Makes an object the handle of a new value, and returns it."""
+        self._numbers[id(handle)] = next(self._counter)
+        weakref.finalize(handle, self._release, id(handle)).atexit = False
+        return handle
 
-    def new_token(self) -> torch.Tensor:
-        """Returns an empty tensor that is the token of a new value."""
-        return self.add(torch.empty(0, device="cpu"))
+    def number(self, handle: object) -> int:
+        """Returns the number by which the ranks know a handle's value."""
+        return self._numbers[id(handle)]
 
-    def number(self, token: object) -> int:
-        """Returns the number by which the ranks know a token's value."""
-        return self._numbers[id(token)]
-
-    def numbers(self, **tokens: object) -> dict[str, int]:
-        """Returns the `number` of each token that is not None."""
-        return {name: self.number(x) for name, x in tokens.items() if x is not None}
+    def numbers(self, **handles: object) -> dict[str, int]:
+        """Returns the `number` of each handle that is not None."""
+        return {name: self.number(x) for name, x in handles.items() if x is not None}
 
     def take_released(self) -> list[int]:
-        """Returns the values whose tokens are gone. The caller must have all ranks `drop` them."""
+        """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""
         numbers = []
         try:
             while True:

@@ -7,24 +7,24 @@ import threading
 from collections.abc import Iterator
 from dataclasses import astuple
 
-from torch import Tensor
-
 from decoupled_diloco.layout import Fragment
 from learner_client.island.calls import Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
 from learner_client.island.ranks import Ranks
+from learner_client.model.captures import Capture
+from learner_client.model.handles import Handle, PublishedHandle
 from learner_client.model.side_stream import MAX_STAGED
 
 
 class FragmentMover:
-    """Moves fragments out of the model and into it. Its tensors are tokens of ``calls.held``."""
+    """Moves fragments out of the model and into it."""
 
     def __init__(self, ranks: Ranks, calls: Calls, exchange: FragmentExchange) -> None:
         self._ranks, self._calls, self._held, self._exchange = ranks, calls, calls.held, exchange
         self._planned: set[int] = set()
         self._planning = threading.Lock()
-        self._staged: dict[int, tuple[Tensor, Tensor]] = {}
+        self._staged: dict[int, tuple[PublishedHandle, Handle]] = {}
         ranks.orders |= {"copy": exchange.copy, "write": exchange.write}
 
     def is_planned(self, fragment: Fragment) -> bool:
@@ -44,30 +44,30 @@ class FragmentMover:
         """Returns a fragment's parts in order. Without shards, each is a rank's whole range."""
         return self._exchange.parts(self.plan(fragment), num_shards)
 
-    def copy(self, fragment: Fragment, token: object) -> None:
-        """Has all ranks copy a fragment from the model, as the value of a token."""
-        arguments = self.plan(fragment), self._held.number(token), self._held.take_released()
+    def copy(self, fragment: Fragment, copy: Capture | Handle) -> None:
+        """Has all ranks copy a fragment from the model, as the value of a handle."""
+        arguments = self.plan(fragment), self._held.number(copy), self._held.take_released()
         with self._ranks.order("copy", *arguments):
             self._exchange.copy(*arguments)
 
     @contextlib.contextmanager
-    def staging(self, fragment: Fragment, vector: Tensor) -> Iterator[Tensor | None]:
-        """Yields the token into which a job is to spread a published copy; None without room.
+    def staging(self, fragment: Fragment, published: PublishedHandle) -> Iterator[Handle | None]:
+        """Yields the handle into which a job is to spread a published copy; None without room.
 
         `write` uses that value only if the block ends without an error.
         """
         self._staged.pop(fragment.index, None)
-        blocks = self._held.new_token() if len(self._staged) < MAX_STAGED else None
+        blocks = self._held.add(Handle()) if len(self._staged) < MAX_STAGED else None
         yield blocks
         if blocks is not None:
-            self._staged[fragment.index] = vector, blocks
+            self._staged[fragment.index] = published, blocks
 
-    def write(self, fragment: Fragment, vector: Tensor) -> None:
+    def write(self, fragment: Fragment, published: PublishedHandle) -> None:
         """Has all ranks write a published copy. They exchange it first if it was not staged."""
         index, number = self.plan(fragment), self._held.number
         staged, blocks = self._staged.pop(index, (None, None))
-        if staged is not vector or blocks is None:
-            blocks = self._held.new_token()
-            self._calls.run("spread", index, number(vector), number(blocks))
+        if staged is not published or blocks is None:
+            blocks = self._held.add(Handle())
+            self._calls.run("spread", index, number(published), number(blocks))
         with self._ranks.order("write", index, number(blocks)):
             self._exchange.write(index, number(blocks))

@@ -1,14 +1,14 @@
-"""The ``Parameters`` of a model that is spread over ranks, in any parallelism."""
+"""A model that is spread over ranks in any parallelism, as rank 0's learner sees it."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from decoupled_diloco.layout import Fragment, Layout, TensorSpec
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.island.buffers import IslandBuffers
 from learner_client.island.calls import Calls
@@ -20,18 +20,17 @@ from learner_client.island.mover import FragmentMover
 from learner_client.island.ranks import Ranks
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
-from learner_client.model.captures import Capture
 from learner_client.model.export_names import ExportNames
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.saved_forms import describe_names
+from learner_client.sync.carrier import DividedModel
 
 
-class IslandParameters:
+class IslandParameters(DividedModel):
     """Presents the ranks' shards to rank 0's learner as one whole model.
 
     Creating it is a collective. Names and shapes are those of the unwrapped model, so islands of
-    any kind and size can share a run with single-process learners. The vectors that its methods
-    take are the tokens of `carrier`.
+    any kind and size can share a run with single-process learners. It implements ``KnowsModel``.
 
     Args:
         ranks: the island's ranks.
@@ -88,8 +87,8 @@ class IslandParameters:
         exchange = FragmentExchange(calls, own, self.model)
         Shares(calls, exchange)
         connections = None if search is None else Connections(calls, exchange, search)
-        self._mover = FragmentMover(ranks, calls, exchange)
-        self.carrier = IslandCarrier(self, calls, connections, self._mover)
+        mover = FragmentMover(ranks, calls, exchange)
+        self.carrier: IslandCarrier = IslandCarrier(self.model.tensors, calls, connections, mover)
 
     def settle(self) -> None:
         """Reshards the model. Every rank calls it before rank 0 works."""
@@ -100,11 +99,6 @@ class IslandParameters:
 
     # -- on rank 0 -------------------------------------------------------------------------
 
-    @property
-    def tensors(self) -> tuple[TensorSpec, ...]:
-        """See ``Parameters``."""
-        return self.model.tensors
-
     def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
         """See ``KnowsModel``."""
         return self._frozen.describe()
@@ -114,19 +108,3 @@ class IslandParameters:
         if self._calls.failure is not None:
             raise self._calls.failure
         self._own.check_step(layout)
-
-    def capture(self, fragment: Fragment, capture: Capture) -> None:
-        """See ``CapturesAhead``. Each rank keeps its blocks until a push needs them."""
-        self._mover.copy(fragment, self._calls.held.add(capture))
-
-    def write_fragment(self, fragment: Fragment, vector: Tensor) -> None:
-        """See ``Parameters``. It waits for the other ranks only if the update was not staged."""
-        self._mover.write(fragment, vector)
-
-    def read_fragment(self, fragment: Fragment, out: Tensor) -> None:
-        """Not available, because no rank has a whole fragment. The learner uses `carrier`."""
-        raise NotImplementedError
-
-    def local_view_of(self, fragment: Fragment, vector: Tensor) -> Tensor:
-        """Not available; see `read_fragment`."""
-        raise NotImplementedError

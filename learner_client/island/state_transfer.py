@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 import xxhash
-from torch import Tensor
 
 from decoupled_diloco.codecs import iter_chunks
 from decoupled_diloco.errors import DilocoError, Reason
@@ -40,6 +39,7 @@ from learner_client.island.messages import Message
 from learner_client.island.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
+from learner_client.model.handles import Handle
 from learner_client.model.inner_state import not_safetensors
 from learner_client.model.safetensors_io import NotedTensors, Spec, metadata_for
 from learner_client.model.tensors import bytes_of
@@ -171,13 +171,13 @@ class _OutgoingLanes(_OutgoingWindows):
             yield bytes(chunk)
         lanes, held = self.lanes, self._calls.held
         for windows in _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes):
-            data = held.new_token()
+            data = held.add(Handle())
             replies = await runtime.offload(partial(self._read, windows, data))
             yield b"".join(bytes.fromhex(replies[rank].value) for rank, _, _ in windows)
             await self._carrier.transfer("send window", to_text(lanes), windows, value=data)
         yield _END
 
-    def _read(self, windows: Windows, data: Tensor) -> list[Message]:
+    def _read(self, windows: Windows, data: Handle) -> list[Message]:
         number = self._calls.held.number
         for state in list(self._state):
             return self._calls.run("read window", number(state), windows, number(data))
@@ -213,7 +213,7 @@ class _IncomingLanes:
         while self._state is not None and (windows := self._windows):
             if (digests := self._read(_DIGEST_BYTES * len(windows))) is None:
                 return
-            received = self._calls.held.new_token()
+            received = self._calls.held.add(Handle())
             arguments = to_text(self._lanes), windows, digests.hex()
             await self._carrier.transfer("receive window", *arguments, value=received)
             await runtime.offload(partial(self._write, windows, received))
@@ -225,7 +225,7 @@ class _IncomingLanes:
         data, self._unread = self._unread[:num_bytes], self._unread[num_bytes:]
         return bytes(data)
 
-    def _write(self, windows: Windows, received: Tensor) -> None:
+    def _write(self, windows: Windows, received: Handle) -> None:
         number = self._calls.held.number
         self._calls.run("write window", number(self._state), windows, number(received))
 

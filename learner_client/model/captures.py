@@ -8,27 +8,37 @@ from dataclasses import dataclass
 import torch
 
 from learner_client.core.learner_core import AnswerPush, Stamp
+from learner_client.model.handles import Published
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
 class Capture:
-    """A copy of a fragment in a reused host buffer.
+    """A copy of a fragment's local parameters. In an island, it is the handle of that value.
 
     Attributes:
         stamp: identifies when the copy was made.
-        buffer: the whole buffer.
-        vector: the part of it that holds the fragment, fp32.
-        wait: blocks until ``vector`` is complete. None if the copy was synchronous.
-        num_readers: pushes that are reading it. The buffer is reused only when this is 0.
+        num_readers: pushes that are reading it. Its memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
     """
 
     stamp: Stamp
+    num_readers: int = 0
+    is_current: bool = True
+
+
+@dataclass(slots=True, kw_only=True)
+class HostCapture(Capture):
+    """A copy in a reused host buffer.
+
+    Attributes:
+        buffer: the whole buffer.
+        vector: the part of it that holds the fragment, fp32.
+        wait: blocks until ``vector`` is complete. None if the copy was synchronous.
+    """
+
     buffer: torch.Tensor
     vector: torch.Tensor
     wait: Callable[[], None] | None = None
-    num_readers: int = 0
-    is_current: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,4 +53,4 @@ class PushWork:
 
     answer: AnswerPush
     capture: Capture
-    base: torch.Tensor
+    base: Published

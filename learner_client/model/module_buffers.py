@@ -16,7 +16,7 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES
 from learner_client.errors import some_of
-from learner_client.model.parameters import ModuleParameters, Parameters, plain_name
+from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor
 
 _LOG = logging.getLogger("learner_client")
@@ -148,7 +148,7 @@ class ModuleBuffers:
         return f"merged_buffers has {pattern!r}, which matches no persistent buffer; {remedy}"
 
 
-def buffers_of(parameters: Parameters, merged: str | Collection[str] = ()) -> ModuleBuffers | None:
+def buffers_of(parameters: object, merged: str | Collection[str] = ()) -> ModuleBuffers | None:
     """The buffers of a module or an island; None for a user's own ``Parameters``.
 
     Raises:

@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.captures import Capture
+from learner_client.model.captures import HostCapture
 from learner_client.model.checks import CHECK_EVERY, check_all_merged
 from learner_client.model.frozen import (
     can_share,
@@ -86,7 +86,7 @@ class Parameters(Protocol):
 class CapturesAhead(Protocol):
     """An optional method of ``Parameters``, for copies that finish while the next step runs."""
 
-    def capture(self, fragment: Fragment, capture: Capture) -> None:
+    def capture(self, fragment: Fragment, capture: HostCapture) -> None:
         """Copies a fragment as it is now; ``capture.vector`` holds it after ``capture.wait``."""
 
 
@@ -270,7 +270,7 @@ class ModuleParameters:
         assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
         copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
 
-    def capture(self, fragment: Fragment, capture: Capture) -> None:
+    def capture(self, fragment: Fragment, capture: HostCapture) -> None:
         """Reads a fragment into a capture. On a single GPU, it does not wait for the transfer."""
         if (side := self.side_stream) is None:
             self.read_fragment(fragment, capture.vector)

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from learner_client.errors import some_of
 from learner_client.model.export_names import Adapter, ExportNames
 from learner_client.model.module_buffers import persistent_buffers
-from learner_client.model.parameters import ModuleParameters, Parameters, plain_name
+from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
 
 _LOG = logging.getLogger("learner_client")
@@ -51,7 +51,7 @@ def describe_names(model: nn.Module) -> ExportNames:
         return dataclasses.replace(names, adapter_problem=repr(error)[:200])
 
 
-def export_names_of(parameters: Parameters) -> str:
+def export_names_of(parameters: object) -> str:
     """Returns the JSON for the join of a module or an island; empty for other ``Parameters``."""
     if isinstance(parameters, ModuleParameters):
         names = describe_names(parameters.module)

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-
-import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
@@ -28,7 +26,8 @@ from learner_client.core.sources import Choice
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
-from learner_client.model.captures import Capture, PushWork
+from learner_client.model.captures import Capture, HostCapture, PushWork
+from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
 from learner_client.state.totals import Counts
 from learner_client.state.warnings import PendingWarnings
@@ -59,7 +58,7 @@ class Exchange:
         self._offline_level = logging.WARNING
         self._pending: PendingUpdates[Update] = PendingUpdates()
         self._captures: dict[int, Capture] = {}
-        self._bases: dict[int, torch.Tensor] = {}
+        self._bases: dict[int, Published] = {}
         self._newest: dict[int, Version] = {}
         self._core: LearnerCore | None = None
         self._buffers = BufferPool(most=0)
@@ -113,7 +112,7 @@ class Exchange:
         return self._failure
 
     @property
-    def bases(self) -> dict[int, torch.Tensor]:
+    def bases(self) -> dict[int, Published]:
         """The last applied published copy of each fragment."""
         with self._lock:
             return dict(self._bases)
@@ -149,7 +148,7 @@ class Exchange:
 
     # -- background thread -----------------------------------------------------------------
 
-    def begin(self, core: LearnerCore, layout: Layout, bases: dict[int, torch.Tensor]) -> None:
+    def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
         with self._lock:
             self._core = core
@@ -333,7 +332,8 @@ class Exchange:
         with self._lock:
             if self._is_void:
                 for capture in captures:
-                    self._buffers.give(capture.buffer)
+                    capture.is_current = False
+                    self._recycle(capture)
                 return
             for capture in captures:
                 self._drop_capture(capture.stamp.fragment)
@@ -402,11 +402,11 @@ class Exchange:
 
     def _blank(self, fragment: int) -> Capture:
         assert self.layout is not None, "not joined yet"
-        num_elements = 0 if self.is_divided else self.layout.fragments[fragment].num_elements
-        buffer = self._buffers.take(num_elements)
-        return Capture(
-            stamp=self.core.stamp(fragment), buffer=buffer, vector=buffer.narrow(0, 0, num_elements)
-        )
+        stamp, size = self.core.stamp(fragment), self.layout.fragments[fragment].num_elements
+        if self.is_divided:
+            return Capture(stamp=stamp)
+        buffer = self._buffers.take(size)
+        return HostCapture(stamp=stamp, buffer=buffer, vector=buffer.narrow(0, 0, size))
 
     def _drop_capture(self, fragment: int) -> None:
         capture = self._captures.pop(fragment, None)
@@ -416,5 +416,5 @@ class Exchange:
             self._recycle(capture)
 
     def _recycle(self, capture: Capture) -> None:
-        if not capture.is_current and capture.num_readers == 0:
+        if isinstance(capture, HostCapture) and not capture.is_current and not capture.num_readers:
             self._buffers.give(capture.buffer)

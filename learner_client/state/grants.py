@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-import torch
-
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
 from learner_client.core.reports import LoaderNotes
+from learner_client.model.handles import Published
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,12 +19,12 @@ class Update:
     Attributes:
         fragment: its index.
         version: the version; its digest was checked.
-        vector: the published copy, fp32 on the CPU. It is never modified.
+        vector: the published copy.
     """
 
     fragment: int
     version: Version
-    vector: torch.Tensor
+    vector: Published
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

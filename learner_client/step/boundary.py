@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
-from decoupled_diloco.layout import Layout
+from torch import Tensor
+
+from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.settings import RunSettings
 from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import LeaseProgress, SavedLeases
-from learner_client.model.parameters import CapturesAhead, Parameters
+from learner_client.model.captures import Capture
+from learner_client.model.handles import Published
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 
@@ -19,19 +22,28 @@ _POLL_S: Final = 0.02
 """An update ends a wait at once. Other changes of state are noticed at this interval."""
 
 
+class ModelAccess(Protocol):
+    """The part of a learner's carrier that works on the training thread."""
+
+    def write(self, fragment: Fragment, published: Published, /) -> None:
+        """Writes a published copy into the model."""
+
+    def capture(self, fragment: Fragment, capture: Capture, /) -> None:
+        """Copies a fragment out of the model."""
+
+
 class Boundary:
     """Does the work between two inner steps. ``cross`` never waits for the network or a disk.
 
     Args:
         learner_id: for log lines.
-        parameters: the model.
+        model: reads and writes the fragments.
         exchange: shared with the background thread.
     """
 
-    def __init__(self, learner_id: str, parameters: Parameters, exchange: Exchange) -> None:
+    def __init__(self, learner_id: str, model: ModelAccess, exchange: Exchange) -> None:
         self._learner_id = learner_id
-        self._parameters = parameters
-        self._ahead = parameters if isinstance(parameters, CapturesAhead) else None
+        self._model = model
         self._exchange = exchange
         self._cut: SnapshotCut | None = None
 
@@ -80,24 +92,20 @@ class Boundary:
         """Overwrites the model with the published copy."""
         self._exchange.trace.discarded()
         for fragment, base in self._exchange.bases.items():
-            self._parameters.write_fragment(self._layout().fragments[fragment], base)
+            self._model.write(self._layout().fragments[fragment], base)
 
     def write(self, updates: list[Update]) -> None:
         """Writes updates into the model, in order."""
         for update in updates:
             fragment = self._layout().fragments[update.fragment]
-            self._parameters.write_fragment(fragment, update.vector)
+            self._model.write(fragment, update.vector)
             self._exchange.applied(update)
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""
         captures = self._exchange.to_copy()
         for capture in captures:
-            fragment = self._layout().fragments[capture.stamp.fragment]
-            if self._ahead is not None:
-                self._ahead.capture(fragment, capture)
-            else:
-                self._parameters.read_fragment(fragment, capture.vector)
+            self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
         self._exchange.copied(captures)
 
     def saved_state(self) -> ResumePoint:
@@ -107,14 +115,14 @@ class Boundary:
         such a push went to a round after the cut, or the cut has a newer update of the fragment,
         which resets the counters anyway.
         """
-        core, bases, cut = self._exchange.core, self._exchange.bases, self._cut
-        versions, grant, is_divided = core.versions, self._exchange.grant, self._exchange.is_divided
+        core, grant, cut = self._exchange.core, self._exchange.grant, self._cut
+        here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
         assert grant is not None, "joined"
         return ResumePoint(
             fingerprint=self._layout().fingerprint,
             local_step=core.local_step,
             counters=core.counters if cut is None else core.counters.without_acceptances(),
-            published={p: (versions[p], None if is_divided else bases[p]) for p in versions},
+            published={p: (version, here.get(p)) for p, version in core.versions.items()},
             cut=cut,
             leases=self._saved_leases() if cut is not None else None,
             trace=self._exchange.trace.saved(),

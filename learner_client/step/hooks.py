@@ -15,7 +15,6 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.stateful import apply_rates
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.optimizers import hookable_layers
-from learner_client.model.parameters import Parameters
 from learner_client.model.weight_copies import WeightCopiesAdapter
 
 
@@ -32,7 +31,7 @@ class StepHooks:
 
     def __init__(
         self,
-        model: nn.Module | Parameters,
+        model: object,
         optimizer: Optimizer | Sequence[Optimizer] | None,
         tokens_per_step: int | Callable[[], int] | None,
         weight_copies: WeightCopiesAdapter | None,

@@ -89,7 +89,7 @@ class Admission:
         if layout is None:
             names = set(response.shared_frozen)
             shared = [x.spec for x in link.identity.frozen if x.spec and x.name in names]
-            layout = layout_in(grant.settings, [*link.parameters.tensors, *shared])
+            layout = layout_in(grant.settings, [*link.carrier.tensors, *shared])
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
@@ -108,7 +108,7 @@ class Admission:
         link, supported = self._link, ours()
         before, layout = link.exchange.grant, link.exchange.layout
         # Once the layout is known, the frozen tensors in it count like any other.
-        tensors = link.parameters.tensors if layout is None else layout.tensors
+        tensors = link.carrier.tensors if layout is None else layout.tensors
         names = {spec.name for spec in tensors}
         claims = link.exchange.data.claims
         snapshot, previous = "", None if before is None else before.incarnation

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -12,20 +12,24 @@ import torch
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.kernels import Floats, Term
-from decoupled_diloco.layout import Fragment, Piece
-from decoupled_diloco.rpc.range_updates import RangeUpdate
+from decoupled_diloco.layout import Fragment, Piece, TensorSpec
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.captures import PushWork
-from learner_client.model.parameters import ModuleParameters, Parameters
+from learner_client.model.captures import Capture, HostCapture
+from learner_client.model.handles import Published, Residual
+from learner_client.model.parameters import CapturesAhead, ModuleParameters, Parameters, StagesAhead
 from learner_client.model.tensors import bytes_of, floats_of
 from learner_client.state.grants import Grant
 from learner_client.sync.push_messages import Body, encode, encode_for, outer_gradient, ranges_at
 from learner_client.sync.routes import Routes
 from learner_client.sync.updates import StagedUpdate, apply_ranges, apply_update
+
+P = TypeVar("P", bound=Published)
+C_contra = TypeVar("C_contra", bound=Capture, contravariant=True)
+R_contra = TypeVar("R_contra", bound=Residual, contravariant=True)
 
 _SAMPLE: Final = 64
 """Elements that are compared first. They differ in nearly every piece that is trained."""
@@ -57,36 +61,37 @@ class Encoded(NamedTuple):
 
     encoding: types_pb2.Encoding
     body: Body
-    residual: Floats | None = None
+    residual: Residual | None = None
     frozen: Sequence[int] = ()
 
 
-class Fetched(Protocol):
-    """An announced update that has arrived."""
+class Fetched(NamedTuple, Generic[P]):
+    """An announced update that has arrived.
 
-    @property
-    def num_bytes(self) -> int:
-        """Its size on the wire."""
+    Attributes:
+        num_bytes: its size on the wire.
+        apply: takes the resulting version and the held copy, and works like `Carrier.apply`.
+    """
 
-    def apply(self, result: Version, held: torch.Tensor | None) -> torch.Tensor:
-        """Returns the resulting published copy. It blocks, and raises as `apply_update`."""
+    num_bytes: int
+    apply: Callable[[Version, P | None], P]
 
 
-class Carrier:
-    """The carrier of one process, whose published copies are fp32 vectors on the CPU.
+class Carrier(Protocol[P, C_contra, R_contra]):
+    """Does all work on the values of fragments, whose types it chooses.
 
-    An island has a subclass that spreads them over its ranks. Methods that are not coroutines
+    Those are its published copy, its capture and its residual. Methods that are not coroutines
     compute for long, so they are not for the event loop.
 
     Attributes:
-        is_divided: whether the tensors and arrays that it returns merely stand for their values.
         fetches_parts: whether it wants updates announced, even by a leader without shards.
     """
 
-    is_divided = fetches_parts = False
+    fetches_parts: bool
 
-    def __init__(self, parameters: Parameters) -> None:
-        self._parameters = parameters
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """See ``Parameters``."""
 
     async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
         """Begins a session with the leader at an address. ``caller`` names the incarnation."""
@@ -94,28 +99,111 @@ class Carrier:
     async def aclose(self) -> None:
         """Ends the last session."""
 
-    def read(self, fragment: Fragment) -> torch.Tensor:
+    def read(self, fragment: Fragment) -> P:
         """Returns the model's values as a published copy. The model must not be training."""
+
+    def write(self, fragment: Fragment, published: P) -> None:
+        """Writes a published copy into the model, between two steps."""
+
+    def capture(self, fragment: Fragment, capture: C_contra) -> None:
+        """Copies a fragment as it is now, between two steps. The copy may finish later."""
+
+    def digest(self, fragment: Fragment, published: P) -> bytes:
+        """Returns the `copy_digest` of a published copy."""
+
+    def encode_seed(self, fragment: Fragment, published: P, wanted: PushFormat) -> Encoded:
+        """Encodes a published copy."""
+
+    def encode_push(
+        self,
+        fragment: Fragment,
+        base: P,
+        local: C_contra,
+        owed: R_contra | None,
+        wanted: PushFormat,
+    ) -> Encoded:
+        """Encodes an outer gradient. ``owed`` is the last residual, which it may overwrite."""
+
+    async def fetch(
+        self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
+    ) -> Fetched[P] | None:
+        """Fetches an announced update; see `Routes.fetch`."""
+
+    def apply(self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, P] | None) -> P:
+        """Returns an update's published copy, prepared for `write`. Raises as `apply_update`."""
+
+
+AnyCarrier: TypeAlias = Carrier[Any, Any, Any]
+"""A carrier as the learner sees it, which only gives each value back to the one that made it."""
+
+
+class DividedModel:
+    """A model that is spread over ranks. It has no ``Parameters``, but a carrier of handles."""
+
+    carrier: AnyCarrier
+
+
+class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
+    """The carrier of one process, whose values are fp32 vectors on the CPU."""
+
+    fetches_parts = False
+
+    def __init__(self, parameters: Parameters) -> None:
+        self._parameters = parameters
+        self._capturing = parameters if isinstance(parameters, CapturesAhead) else None
+        self._staging = parameters if isinstance(parameters, StagesAhead) else None
+
+    @property
+    def tensors(self) -> tuple[TensorSpec, ...]:
+        """See `Carrier`."""
+        return self._parameters.tensors
+
+    async def connect(self, routes: Routes, leader: str, caller: pb.WatchRequest) -> None:
+        """See `Carrier`. The learner's own connections are all that it needs."""
+
+    async def aclose(self) -> None:
+        """See `Carrier`."""
+
+    def read(self, fragment: Fragment) -> torch.Tensor:
+        """See `Carrier`."""
         vector = host_vector(fragment.num_elements)
         self._parameters.read_fragment(fragment, vector)
         return vector
 
-    def digest(self, _fragment: Fragment, vector: torch.Tensor) -> bytes:
-        """Returns the `copy_digest` of a published copy."""
-        return copy_digest(bytes_of(vector))
+    def write(self, fragment: Fragment, published: torch.Tensor) -> None:
+        """See `Carrier`."""
+        self._parameters.write_fragment(fragment, published)
 
-    def encode_seed(self, fragment: Fragment, vector: torch.Tensor, wanted: PushFormat) -> Encoded:
-        """Encodes a published copy."""
-        return Encoded(*encode_for(wanted.shards, fragment, Values(vector, wanted).encode))
+    def capture(self, fragment: Fragment, capture: HostCapture) -> None:
+        """See `Carrier`."""
+        if self._capturing is None:
+            self._parameters.read_fragment(fragment, capture.vector)
+        else:
+            self._capturing.capture(fragment, capture)
+
+    def digest(self, fragment: Fragment, published: torch.Tensor) -> bytes:
+        """See `Carrier`."""
+        return copy_digest(bytes_of(published))
+
+    def encode_seed(
+        self, fragment: Fragment, published: torch.Tensor, wanted: PushFormat
+    ) -> Encoded:
+        """See `Carrier`."""
+        return Encoded(*encode_for(wanted.shards, fragment, Values(published, wanted).encode))
 
     def encode_push(
-        self, fragment: Fragment, work: PushWork, owed: Floats | None, wanted: PushFormat
+        self,
+        fragment: Fragment,
+        base: torch.Tensor,
+        local: HostCapture,
+        owed: Floats | None,
+        wanted: PushFormat,
     ) -> Encoded:
-        """Encodes an outer gradient. ``owed`` is the last residual, which it may overwrite."""
-        base = self._parameters.local_view_of(fragment, work.base)
-        if work.capture.wait is not None:
-            work.capture.wait()
-        gradient = OuterGradient(base, work.capture.vector, owed, wanted)
+        """See `Carrier`."""
+        rounded = self._parameters.local_view_of(fragment, base)
+        if local.wait is not None:
+            local.wait()
+        gradient = OuterGradient(rounded, local.vector, owed, wanted)
         encoded = Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
         if not isinstance(self._parameters, ModuleParameters):
             return encoded
@@ -124,22 +212,32 @@ class Carrier:
 
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
-    ) -> Fetched | None:
-        """Fetches an announced update; see `Routes.fetch`."""
+    ) -> Fetched[torch.Tensor] | None:
+        """See `Carrier`."""
         ranges = await routes.fetch(header, request, ranges_at(fragment, header.shard_addresses))
-        return None if ranges is None else _FetchedRanges(fragment.index, ranges)
+        if ranges is None:
+            return None
+
+        def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
+            return self._stage(fragment, apply_ranges(fragment.index, result, ranges, held))
+
+        return Fetched(sum(x.num_bytes for x in ranges), apply)
 
     def apply(
-        self, _fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
+        self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     ) -> torch.Tensor:
-        """See `apply_update`."""
-        return apply_update(update, held)
+        """See `Carrier`."""
+        return self._stage(fragment, apply_update(update, held))
+
+    def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
+        if self._staging is not None:
+            self._staging.stage(fragment, published)
+        return published
 
 
-def carrier_of(parameters: Parameters) -> Carrier:
-    """Returns the carrier that parameters bring with them, or else that of one process."""
-    carrier = getattr(parameters, "carrier", None)
-    return carrier if isinstance(carrier, Carrier) else Carrier(parameters)
+def carrier_of(model: Parameters | DividedModel) -> AnyCarrier:
+    """Returns the carrier that a model brings with it, or else that of one process."""
+    return model.carrier if isinstance(model, DividedModel) else ProcessCarrier(model)
 
 
 def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
@@ -205,15 +303,3 @@ class OuterGradient:
             if np.array_equal(base[:_SAMPLE], local[:_SAMPLE]) and np.array_equal(base, local):
                 frozen.append(index)
         return frozen
-
-
-class _FetchedRanges(NamedTuple):
-    fragment: int
-    ranges: Sequence[RangeUpdate]
-
-    @property
-    def num_bytes(self) -> int:
-        return sum(x.num_bytes for x in self.ranges)
-
-    def apply(self, result: Version, held: torch.Tensor | None) -> torch.Tensor:
-        return apply_ranges(self.fragment, result, self.ranges, held)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.kernels import Floats
+from typing import Generic, TypeVar
+
+from learner_client.model.handles import Residual
+
+R = TypeVar("R", bound=Residual)
 
 
-class Feedback:
+class Feedback(Generic[R]):
     """The residuals of one learner: 4 bytes per parameter, on the host.
 
     A residual belongs to the version that its push was merged into. Only the first push of the
@@ -15,13 +19,13 @@ class Feedback:
     """
 
     def __init__(self) -> None:
-        self._kept: dict[int, tuple[int, int, Floats]] = {}
+        self._kept: dict[int, tuple[int, int, R]] = {}
 
-    def accepted(self, fragment: int, *, term: int, global_step: int, residual: Floats) -> None:
-        """Keeps the residual, fp32 [n], of a push that this round has accepted."""
+    def accepted(self, fragment: int, *, term: int, global_step: int, residual: R) -> None:
+        """Keeps the residual of a push that this round has accepted."""
         self._kept[fragment] = term, global_step, residual
 
-    def take(self, fragment: int, *, term: int, base_step: int) -> Floats | None:
+    def take(self, fragment: int, *, term: int, base_step: int) -> R | None:
         """Returns the residual to add to an outer gradient against the version of ``base_step``.
 
         It is returned only once, so the caller may overwrite it with the next residual.

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-import torch
-
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import Signals, StepReport
-from learner_client.model.parameters import Parameters, StagesAhead
 from learner_client.state.exchange import Exchange
-from learner_client.sync.carrier import Carrier, carrier_of
+from learner_client.sync.carrier import AnyCarrier
 from learner_client.sync.routes import Routes
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
@@ -42,21 +39,10 @@ class LearnerLink:
 
     identity: Identity
     exchange: Exchange
-    parameters: Parameters
+    carrier: AnyCarrier
     transport: Transport
     routes: Routes
     runtime: Runtime
-
-    @property
-    def carrier(self) -> Carrier:
-        """Encodes and applies the fragments."""
-        return carrier_of(self.parameters)
-
-    def stage(self, fragment: int, vector: torch.Tensor) -> None:
-        """Lets the model prepare for an update before it is offered. Not for the event loop."""
-        assert self.exchange.layout is not None, "joined"
-        if isinstance(self.parameters, StagesAhead):
-            self.parameters.stage(self.exchange.layout.fragments[fragment], vector)
 
     def clock(self) -> types_pb2.Clock:
         """Returns the learner's current vector clock."""

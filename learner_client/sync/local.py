@@ -11,11 +11,10 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.connection import Event
-from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange
-from learner_client.sync.carrier import carrier_of
+from learner_client.sync.carrier import AnyCarrier
 
 
 def local_settings(mode: str, settings: RunSettings | None) -> RunSettings | None:
@@ -55,20 +54,20 @@ class LocalRun:
     def __init__(
         self,
         exchange: Exchange,
-        parameters: Parameters,
+        carrier: AnyCarrier,
         settings: RunSettings,
         saved: ResumePoint | None,
         frozen: Sequence[FrozenTensor],
     ) -> None:
         self._exchange = exchange
-        self._carrier = carrier_of(parameters)
+        self._carrier = carrier
         self._settings = settings
         shared = [x.spec for x in frozen if x.spec and x.shared]
         fingerprint = "" if saved is None else saved.fingerprint
-        self._layout = layout_in(settings, [*parameters.tensors, *shared], fingerprint)
+        self._layout = layout_in(settings, [*carrier.tensors, *shared], fingerprint)
         if saved is not None and fingerprint != self._layout.fingerprint:
             # The state may come from a run that does not share frozen weights.
-            self._layout = layout_in(settings, parameters.tensors, fingerprint)
+            self._layout = layout_in(settings, carrier.tensors, fingerprint)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
         # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.

@@ -9,15 +9,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import torch
-
 from decoupled_diloco.codecs import CHUNK_BYTES, agreed_chunk_bytes, codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
-from decoupled_diloco.kernels import Floats
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.learner_core import AnswerDecline, PullRequest, Stamp
 from learner_client.core.retry import LEAVES, REJOIN, Backoff
 from learner_client.model.captures import PushWork
+from learner_client.model.handles import Published, Residual
 from learner_client.state.grants import Grant
 from learner_client.sync.carrier import Encoded, PushFormat
 from learner_client.sync.feedback import Feedback
@@ -102,7 +100,7 @@ class Pusher:
         self._notify = notify
         self._link = link
         self._on_unknown = on_unknown
-        self._feedback = Feedback()
+        self._feedback = Feedback[Residual]()
         self._uplink = Uplink()
         self._was_accepted = True
         self._above_bound_at: dict[int, int] = {}
@@ -163,8 +161,8 @@ class Pusher:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def seed(self, fragment: int, vector: torch.Tensor, grant: Grant) -> bool:
-        """Pushes a fragment's initial parameters (fp32, CPU) losslessly.
+    async def seed(self, fragment: int, vector: Published, grant: Grant) -> bool:
+        """Pushes a fragment's initial parameters losslessly.
 
         Returns:
             False if the run no longer needs this learner's initial parameters.
@@ -285,7 +283,7 @@ class Pusher:
         self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
-        self, work: PushWork, grant: Grant, owed: Floats | None, shards: Sequence[str]
+        self, work: PushWork, grant: Grant, owed: Residual | None, shards: Sequence[str]
     ) -> Encoded:
         layout, pull, settings = self._link.exchange.layout, work.answer.pull, grant.settings
         assert layout is not None, "joined"
@@ -297,7 +295,8 @@ class Pusher:
             compress=not pull.skips_zstd,
             feedback_decay=settings.error_feedback_decay if settings.error_feedback else None,
         )
-        return self._link.carrier.encode_push(layout.fragments[pull.fragment], work, owed, wanted)
+        fragment = layout.fragments[pull.fragment]
+        return self._link.carrier.encode_push(fragment, work.base, work.capture, owed, wanted)
 
     async def deliver(
         self,

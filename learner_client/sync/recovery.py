@@ -176,9 +176,7 @@ class Recoverer:
         assert layout is not None, "joined"
         for fragment in layout.fragments:
             if (vector := self._watcher.vector(fragment.index)) is not None:
-                await link.runtime.offload(
-                    partial(link.parameters.write_fragment, fragment, vector)
-                )
+                await link.runtime.offload(partial(link.carrier.write, fragment, vector))
                 link.exchange.join_progress.advance()
 
     async def _restore(self, state: NotedTensors) -> None:

@@ -61,7 +61,7 @@ class StagedUpdate:
     num_elements: int
     payload: memoryview
 
-    def change(self, held: tuple[Version, torch.Tensor] | None) -> RangeChange:
+    def change(self, held: tuple[Version, object] | None) -> RangeChange:
         """Decodes it for the published copy that is held now.
 
         Raises:

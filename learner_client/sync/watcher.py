@@ -8,8 +8,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-import torch
-
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
@@ -18,6 +16,7 @@ from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, versio
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
+from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.carrier import Fetched
 from learner_client.sync.link import LearnerLink
@@ -40,7 +39,7 @@ _STREAM_BROKEN: Final = frozenset(
 )
 """Errors for invalid stream contents, after which the watch restarts from the held versions."""
 
-Held = dict[int, tuple[Version, torch.Tensor]]
+Held = dict[int, tuple[Version, Published]]
 
 
 class Watcher:
@@ -52,7 +51,7 @@ class Watcher:
             replaced them.
     """
 
-    def __init__(self, link: LearnerLink, held: Mapping[int, tuple[Version, torch.Tensor]]) -> None:
+    def __init__(self, link: LearnerLink, held: Mapping[int, tuple[Version, Published]]) -> None:
         self._link = link
         self._held: Held = dict(held)
         self._is_current = not held
@@ -63,7 +62,7 @@ class Watcher:
         """Version held of each fragment."""
         return {p: version for p, (version, _) in self._held.items()}
 
-    def vector(self, fragment: int) -> torch.Tensor | None:
+    def vector(self, fragment: int) -> Published | None:
         """Published copy held of a fragment."""
         held = self._held.get(fragment)
         return None if held is None else held[1]
@@ -160,7 +159,7 @@ class Watcher:
 
     async def _fetch_ranges(
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
-    ) -> Fetched | None:
+    ) -> Fetched[Published] | None:
         """Fetches an announced update. Returns None if there is already a later one."""
         fragment, result = header.fragment, version_from(header.result)
         if fragment >= layout.num_fragments:
@@ -173,7 +172,7 @@ class Watcher:
         return await link.carrier.fetch(link.routes, layout.fragments[fragment], header, request)
 
     async def _take_ranges(
-        self, header: pb.UpdateHeader, fetches: Prefetcher[Fetched | None]
+        self, header: pb.UpdateHeader, fetches: Prefetcher[Fetched[Published] | None]
     ) -> bool:
         """Applies an announced update. Returns False if there is already a later one."""
         if (fetched := await fetches.result(header)) is None:
@@ -184,14 +183,9 @@ class Watcher:
         return True
 
     async def _take(
-        self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], torch.Tensor]
+        self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], Published]
     ) -> None:
-        def prepare() -> torch.Tensor:
-            vector = apply()
-            self._link.stage(fragment, vector)
-            return vector
-
-        exchange, vector = self._link.exchange, await self._link.runtime.offload(prepare)
+        exchange, vector = self._link.exchange, await self._link.runtime.offload(apply)
         self._held[fragment] = (result, vector)
         exchange.counts.bytes_down += num_bytes
         exchange.offer(Update(fragment=fragment, version=result, vector=vector))

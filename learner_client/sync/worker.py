@@ -25,12 +25,11 @@ from learner_client.checkpoint.snapshots import write_checkpoints
 from learner_client.core.connection import Event, State, left_out
 from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
-from learner_client.model.parameters import Parameters
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
-from learner_client.sync.carrier import caller_of
+from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
@@ -55,7 +54,7 @@ class Worker:
 
     Args:
         exchange: shared with the training thread.
-        parameters: the model. It is read here only to seed a new run.
+        carrier: moves the fragments between the model and the wire.
         identity: the learner's identity.
         search: finds the leader.
         runtime: clock, random generator and threading.
@@ -67,7 +66,7 @@ class Worker:
         self,
         *,
         exchange: Exchange,
-        parameters: Parameters,
+        carrier: AnyCarrier,
         identity: Identity,
         search: LeaderSearch,
         runtime: Runtime | None = None,
@@ -75,7 +74,7 @@ class Worker:
         buffers: BufferSync | None = None,
     ) -> None:
         self._exchange = exchange
-        self._parameters = parameters
+        self._carrier = carrier
         self._identity = identity
         self._search = search
         self._runtime = runtime or Runtime()
@@ -151,7 +150,7 @@ class Worker:
         link = LearnerLink(
             identity=self._identity,
             exchange=self._exchange,
-            parameters=self._parameters,
+            carrier=self._carrier,
             transport=self._search.transport,
             routes=Routes(
                 self._identity.learner_id,

@@ -12,7 +12,7 @@ from decoupled_diloco import kernels
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client import ModuleParameters
-from learner_client.model.captures import Capture
+from learner_client.model.captures import HostCapture
 
 
 class Odd(nn.Module):
@@ -171,7 +171,7 @@ def test_a_gpu_capture_is_unaffected_by_the_next_step():
     parameters = ModuleParameters(model)
     for fragment in next(layouts(parameters)).fragments:
         vector, buffer = torch.randn(fragment.num_elements), torch.zeros(fragment.num_elements)
-        capture = Capture(stamp=None, buffer=buffer, vector=buffer)
+        capture = HostCapture(stamp=None, buffer=buffer, vector=buffer)
         parameters.write_fragment(fragment, vector)
         torch.cuda._sleep(20_000_000)  # the device lags behind the host
         parameters.capture(fragment, capture)

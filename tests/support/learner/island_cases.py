@@ -379,10 +379,10 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
     optimizer.step()
     masters = {parameter: parameter.detach().float() for parameter in model.parameters()}
     side = side_of(model, optimizer, ranks, weight_copies=masters)
-    parameters, carrier = side.parameters, side.parameters.carrier
+    carrier = side.parameters.carrier
 
     def restore() -> None:
-        for fragment in layout_in(RunSettings(), parameters.tensors).fragments:
+        for fragment in layout_in(RunSettings(), carrier.tensors).fragments:
             written = bytes_of(torch.full((fragment.num_elements,), 1 + 2.0**-12))
             update = StagedUpdate(
                 fragment=fragment.index,
@@ -392,7 +392,7 @@ def overwrite_master_weights_and_nan(kind: str) -> None:
                 num_elements=fragment.num_elements,
                 payload=written,
             )
-            parameters.write_fragment(fragment, carrier.apply(fragment, update, None))
+            carrier.write(fragment, carrier.apply(fragment, update, None))
             assert carrier.digest(fragment, carrier.read(fragment)) == update.result.digest
         side.state.repair()
 
