@@ -103,7 +103,7 @@ def test_learners_are_matched_to_pods_by_host_label(
     pod_injector: KubernetesInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learners = [
-        admin_pb2.LearnerStatus(learner_id="dc-a-1", labels={"host": "learner-1"}, local_step=7),
+        admin_pb2.LearnerStatus(learner_id="dc-a-1", labels={"host": "learner-1"}, accepted=7),
         admin_pb2.LearnerStatus(learner_id="dc-z-1", labels={"host": "elsewhere"}),
     ]
     status = admin_pb2.GetStatusResponse(role="leading", learners=learners)
@@ -111,9 +111,7 @@ def test_learners_are_matched_to_pods_by_host_label(
     monkeypatch.setattr(Watch, "answers", lambda _: seen)
     sample = pod_injector.look()
     assert sample.leader == "synchronizer-1"
-    assert {name: learner.local_step for name, learner in sample.learners.items()} == {
-        "learner-1": 7
-    }
+    assert {name: learner.accepted for name, learner in sample.learners.items()} == {"learner-1": 7}
     assert sample.nodes["learner-2"] == "node-b"
 
 
