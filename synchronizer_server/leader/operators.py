@@ -13,7 +13,6 @@ from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.rpc.convert import one_line
 
 logger = logging.getLogger(__name__)
@@ -22,7 +21,7 @@ MAX_QUORUM: Final = 100_000
 
 
 class OperatorHandler:
-    """Carries out operators' requests, each at most once.
+    """Carries out operators' requests.
 
     Args:
         engine: the leader's engine.
@@ -30,7 +29,6 @@ class OperatorHandler:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._requests = IdempotentRequests()
 
     async def set_quorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
         """Sets the minimum quorum.
@@ -39,30 +37,6 @@ class OperatorHandler:
             UsageError: CONFIG_INVALID if the quorum is out of range; QUORUM_ABOVE_LEARNERS if it
                 exceeds the number of fixed shards.
         """
-        return await self._requests.do(
-            "quorum", request.request_id, lambda: self._set_quorum(request)
-        )
-
-    async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
-        """Asks a learner to finish its step and leave. Succeeds if it is already drained.
-
-        Raises:
-            DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
-                connected.
-        """
-        return await self._requests.do("drain", request.request_id, lambda: self._drain(request))
-
-    async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
-        """Rolls a fragment back, and responds once the result is published.
-
-        Raises:
-            DilocoError: the fragment cannot be rolled back.
-        """
-        return await self._requests.do(
-            "rollback", request.request_id, lambda: self._roll_back(request)
-        )
-
-    async def _set_quorum(self, request: pb.SetQuorumRequest) -> pb.SetQuorumResponse:
         engine, quorum = self._engine, request.quorum
         if not 1 <= quorum <= MAX_QUORUM:
             raise UsageError(
@@ -98,7 +72,13 @@ class OperatorHandler:
         engine.deps.journal.write("quorum", quorum=quorum, before=before)
         return pb.SetQuorumResponse(quorum=quorum)
 
-    async def _drain(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
+    async def drain_learner(self, request: pb.DrainLearnerRequest) -> pb.DrainLearnerResponse:
+        """Asks a learner to finish its step and leave. Succeeds if it is already drained.
+
+        Raises:
+            DilocoError: UNKNOWN_LEARNER for one that never joined, UNAVAILABLE for one that is not
+                connected.
+        """
         engine, learner_id = self._engine, request.learner_id
         learner = engine.core.state.roster.find(learner_id)
         stream = engine.streams.get(learner_id)
@@ -122,7 +102,12 @@ class OperatorHandler:
         engine.deps.journal.write("drain", learner_id=learner_id, reason=reason)
         return pb.DrainLearnerResponse()
 
-    async def _roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
+    async def roll_back(self, request: pb.RollBackFragmentRequest) -> pb.RollBackFragmentResponse:
+        """Rolls a fragment back, and responds once the result is published.
+
+        Raises:
+            DilocoError: the fragment cannot be rolled back.
+        """
         engine, fragment = self._engine, request.fragment
         reason = one_line(request.reason)
         if not reason:

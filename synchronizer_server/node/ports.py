@@ -15,7 +15,6 @@ from decoupled_diloco.security.tokens import KnownTokens
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from synchronizer_server.rpc.access import RULES, SHARD_RULES
-from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.deny_list import DenyList
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits, backlog_options
@@ -68,7 +67,7 @@ class Ports:
         rules = SHARD_RULES if is_shard else RULES
         guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
-        self.server = grpc.aio.server(options=options, interceptors=(guard, DecodingInterceptor()))
+        self.server = grpc.aio.server(options=options, interceptors=(guard,))
         probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
         add_ProbeServiceServicer_to_server(probes, self.server)
         self.port = add_port(self.server, settings.address, security, by_token=tokens is not None)

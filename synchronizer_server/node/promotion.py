@@ -90,9 +90,9 @@ class PromotionHandler:
         if request.preview:
             await self._check()
             return self._cut(self._engine)
-        return await self._once.do("promote", request.request_id, self._promote)
+        return await self._once.do(self._promote, request)
 
-    async def _promote(self) -> pb.PromoteResponse:
+    async def _promote(self, _: pb.PromoteRequest) -> pb.PromoteResponse:
         leadership = self._leadership
         async with self._busy:
             await self._check()

@@ -105,14 +105,14 @@ class _Call:
         Raises:
             DilocoError: IDENTITY_MISMATCH.
         """
-        if self.peer is not None and not isinstance(message, DecodeError):
+        if self.peer is not None:
             learner_id = self.rule.learner_id_of(message)
             if learner_id is not None and self.peer.role not in self.rule.relays:
                 require_learner(self.peer, learner_id)
 
 
 class Guard(grpc.aio.ServerInterceptor):
-    """The first interceptor: applies the access rules and the per-peer limits.
+    """Applies the access rules and the per-peer limits.
 
     Plaintext callers are anonymous and may call everything. Plaintext is served only on loopback or
     with `--insecure`.
@@ -155,33 +155,23 @@ class Guard(grpc.aio.ServerInterceptor):
         if handler is None or method.startswith(PUBLIC):
             return handler
         rule, name = self._rules.get(method, DENY_ALL), method.rpartition("/")[2]
+        serve = (
+            handler.stream_stream
+            or handler.unary_stream
+            or handler.stream_unary
+            or handler.unary_unary
+        )
+
+        async def answer(requests: AsyncIterator[bytes], context: Context) -> object:
+            call = await self._admit(name, rule, context, lasts=handler.response_streaming)
+            served = serve(await self._read_request(call, handler, requests, context), context)
+            return await (self._send(call, context, served) if call.lasts else served)
+
         # Every method is served as a stream of bytes, so that nothing is read from a refused caller
         # and no oversized message is decoded.
         if handler.response_streaming:
-            serve = self._streaming(name, rule, handler)
-            return grpc.stream_stream_rpc_method_handler(serve, None, serialize)
-        serve = self._answering(name, rule, handler)
-        return grpc.stream_unary_rpc_method_handler(serve, None, serialize)
-
-    def _answering(self, method: str, rule: Rule, handler: _Handler) -> _Handler:
-        serve = handler.stream_unary or handler.unary_unary
-
-        async def answer(requests: AsyncIterator[bytes], context: Context) -> object:
-            call = await self._admit(method, rule, context, lasts=False)
-            request = await self._read_request(call, handler, requests, context)
-            return await serve(request, context)
-
-        return answer
-
-    def _streaming(self, method: str, rule: Rule, handler: _Handler) -> _Handler:
-        serve = handler.stream_stream or handler.unary_stream
-
-        async def answer(requests: AsyncIterator[bytes], context: Context) -> None:
-            call = await self._admit(method, rule, context, lasts=True)
-            request = await self._read_request(call, handler, requests, context)
-            await self._send(call, context, serve(request, context))
-
-        return answer
+            return grpc.stream_stream_rpc_method_handler(answer, None, serialize)
+        return grpc.stream_unary_rpc_method_handler(answer, None, serialize)
 
     async def _read_request(
         self, call: _Call, handler: _Handler, requests: AsyncIterator[bytes], context: Context
@@ -205,7 +195,7 @@ class Guard(grpc.aio.ServerInterceptor):
             )
             self._refused(call, silence)
             await refuse(context, silence)
-        except DilocoError as error:
+        except (DilocoError, DecodeError) as error:  # gRPC would answer the latter with UNKNOWN
             await refuse(context, error)
         return message
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NoReturn
-
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import agree, protocol_range
@@ -14,12 +12,17 @@ from decoupled_diloco.storage.store_format import export_names, unshared_paramet
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.leader.status import status_message
-from synchronizer_server.rpc.answers import Context, answer
+from synchronizer_server.rpc.answers import Context, answer, refuse
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.store.base import RunDescription
+
+_NO_PEERS = (
+    "this synchronizer has no peers: it is always the leader, so there is nothing to promote"
+)
 
 
 class AdminService(rpc.AdminServiceServicer):
@@ -34,6 +37,7 @@ class AdminService(rpc.AdminServiceServicer):
         self._engine = engine
         self._joins = joins
         self._operators = OperatorHandler(engine)
+        self._once = IdempotentRequests()
         self._listed: tuple[Layout | None, pb.GetRunResponse] = None, pb.GetRunResponse()
 
     async def GetRun(self, request: pb.GetRunRequest, context: Context) -> pb.GetRunResponse:
@@ -50,13 +54,13 @@ class AdminService(rpc.AdminServiceServicer):
         self, request: pb.SetQuorumRequest, context: Context
     ) -> pb.SetQuorumResponse:
         """Sets the minimum quorum."""
-        return await answer(context, self._operators.set_quorum(request))
+        return await answer(context, self._once.do(self._operators.set_quorum, request))
 
     async def DrainLearner(
         self, request: pb.DrainLearnerRequest, context: Context
     ) -> pb.DrainLearnerResponse:
         """Asks a learner to finish its step and leave."""
-        return await answer(context, self._operators.drain_learner(request))
+        return await answer(context, self._once.do(self._operators.drain_learner, request))
 
     async def TakeSnapshot(
         self, request: pb.TakeSnapshotRequest, context: Context
@@ -68,11 +72,11 @@ class AdminService(rpc.AdminServiceServicer):
         self, request: pb.RollBackFragmentRequest, context: Context
     ) -> pb.RollBackFragmentResponse:
         """Rolls one fragment back to its previous version."""
-        return await answer(context, self._operators.roll_back(request))
+        return await answer(context, self._once.do(self._operators.roll_back, request))
 
     async def Promote(self, request: pb.PromoteRequest, context: Context) -> pb.PromoteResponse:
         """Refuses the call: a synchronizer without peers is always the leader."""
-        return await answer(context, _leads_already())
+        await refuse(context, DilocoError(Reason.LEADS_ALREADY, _NO_PEERS))
 
     def status(self) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
@@ -125,10 +129,3 @@ def _listing_of(layout: Layout | None, description: RunDescription) -> pb.GetRun
         export_names_json=export_names(description),
     )
     return packed(listing)
-
-
-async def _leads_already() -> NoReturn:
-    raise DilocoError(
-        Reason.LEADS_ALREADY,
-        "this synchronizer has no peers: it is always the leader, so there is nothing to promote",
-    )

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import malformed
-from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, buffers_pb2, synchronizer_pb2_grpc
-from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.election.authentication import NONCE_BYTES, signed_status
 from synchronizer_server.replication.leader import ReplicationLeader
 from synchronizer_server.rpc.answers import Context, answer, refuse
@@ -72,96 +73,70 @@ class Switchboard:
         self.synchronizer = self.admin = self.replication = None
 
 
-class SwitchedSynchronizer(synchronizer_pb2_grpc.SynchronizerServiceServicer):
-    """The synchronizer service of a process that may lead or follow.
-
-    Args:
-        board: the current handlers.
-    """
+class _Switched:
+    """Passes calls to the service that ``board`` currently holds."""
 
     def __init__(self, board: Switchboard) -> None:
         self._board = board
 
-    async def _leader(self, context: Context) -> SynchronizerService:
-        if self._board.synchronizer is None:
+    @abstractmethod
+    def _service(self) -> object:
+        """Returns the leader's service; None while this process does not lead."""
+
+    async def _leading(self, name: str, context: Context) -> Any:  # noqa: ANN401 - any RPC
+        """Returns a method of the leader's service, or refuses the call."""
+        if (service := self._service()) is None:
             await refuse(context, self._board.not_leading())
+        return getattr(service, name)
+
+
+def _forwarded(name: str) -> Callable[..., Any]:
+    """Returns a method that passes an RPC with one response to the leader's service."""
+
+    async def forward(self: _Switched, request: object, context: Context) -> object:
+        return await (await self._leading(name, context))(request, context)
+
+    return forward
+
+
+def _forwarded_stream(name: str) -> Callable[..., Any]:
+    """Like `_forwarded`, for a stream of responses."""
+
+    async def forward(self: _Switched, request: object, context: Context) -> AsyncIterator[object]:
+        async for message in (await self._leading(name, context))(request, context):
+            yield message
+
+    return forward
+
+
+class SwitchedSynchronizer(_Switched, synchronizer_pb2_grpc.SynchronizerServiceServicer):
+    """The synchronizer service of a process that may lead or follow."""
+
+    def _service(self) -> SynchronizerService | None:
         return self._board.synchronizer
 
-    async def Join(self, request: pb.JoinRequest, context: Context) -> pb.JoinResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).Join(request, context)
-
-    async def Report(
-        self, request_iterator: AsyncIterator[pb.ReportRequest], context: Context
-    ) -> AsyncIterator[pb.ReportResponse]:
-        """Forwards the call to the leader's service."""
-        async for message in (await self._leader(context)).Report(request_iterator, context):
-            yield message
-
-    async def Push(
-        self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
-    ) -> pb.PushResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).Push(request_iterator, context)
-
-    async def Watch(
-        self, request: pb.WatchRequest, context: Context
-    ) -> AsyncIterator[pb.WatchResponse]:
-        """Forwards the call to the leader's service."""
-        async for message in (await self._leader(context)).Watch(request, context):
-            yield message
-
-    async def Recover(
-        self, request_iterator: AsyncIterator[pb.RecoverRequest], context: Context
-    ) -> AsyncIterator[pb.RecoverResponse]:
-        """Forwards the call to the leader's service."""
-        async for message in (await self._leader(context)).Recover(request_iterator, context):
-            yield message
-
-    async def LeaseData(
-        self, request: pb.LeaseDataRequest, context: Context
-    ) -> pb.LeaseDataResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).LeaseData(request, context)
-
-    async def Leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).Leave(request, context)
-
-    async def OfferBuffers(
-        self, request_iterator: AsyncIterator[buffers_pb2.OfferBuffersRequest], context: Context
-    ) -> buffers_pb2.OfferBuffersResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).OfferBuffers(request_iterator, context)
-
-    async def FetchBuffers(
-        self, request: buffers_pb2.FetchBuffersRequest, context: Context
-    ) -> AsyncIterator[buffers_pb2.FetchBuffersResponse]:
-        """Forwards the call to the leader's service."""
-        async for message in (await self._leader(context)).FetchBuffers(request, context):
-            yield message
+    Join = _forwarded("Join")
+    Report = _forwarded_stream("Report")
+    Push = _forwarded("Push")
+    Watch = _forwarded_stream("Watch")
+    Recover = _forwarded_stream("Recover")
+    LeaseData = _forwarded("LeaseData")
+    Leave = _forwarded("Leave")
+    OfferBuffers = _forwarded("OfferBuffers")
+    FetchBuffers = _forwarded_stream("FetchBuffers")
 
 
-class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
-    """The admin service of a process that may lead or follow.
+class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
+    """The admin service of a process that may lead or follow."""
 
-    Args:
-        board: the current handlers.
-    """
-
-    def __init__(self, board: Switchboard) -> None:
-        self._board = board
-
-    async def _leader(self, context: Context) -> AdminService:
-        if self._board.admin is None:
-            await refuse(context, self._board.not_leading())
+    def _service(self) -> AdminService | None:
         return self._board.admin
 
-    async def GetRun(
-        self, request: admin_pb2.GetRunRequest, context: Context
-    ) -> admin_pb2.GetRunResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).GetRun(request, context)
+    GetRun = _forwarded("GetRun")
+    SetQuorum = _forwarded("SetQuorum")
+    DrainLearner = _forwarded("DrainLearner")
+    TakeSnapshot = _forwarded("TakeSnapshot")
+    RollBackFragment = _forwarded("RollBackFragment")
 
     async def GetStatus(
         self, request: admin_pb2.GetStatusRequest, context: Context
@@ -179,35 +154,12 @@ class SwitchedAdmin(admin_pb2_grpc.AdminServiceServicer):
             return signed_status(status, board.key, nonce)
         return status
 
-    async def SetQuorum(
-        self, request: admin_pb2.SetQuorumRequest, context: Context
-    ) -> admin_pb2.SetQuorumResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).SetQuorum(request, context)
-
-    async def DrainLearner(
-        self, request: admin_pb2.DrainLearnerRequest, context: Context
-    ) -> admin_pb2.DrainLearnerResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).DrainLearner(request, context)
-
-    async def TakeSnapshot(
-        self, request: admin_pb2.TakeSnapshotRequest, context: Context
-    ) -> admin_pb2.TakeSnapshotResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).TakeSnapshot(request, context)
-
-    async def RollBackFragment(
-        self, request: admin_pb2.RollBackFragmentRequest, context: Context
-    ) -> admin_pb2.RollBackFragmentResponse:
-        """Forwards the call to the leader's service."""
-        return await (await self._leader(context)).RollBackFragment(request, context)
-
     async def Promote(
         self, request: admin_pb2.PromoteRequest, context: Context
     ) -> admin_pb2.PromoteResponse:
         """Handles a forced promotion, or forwards the call if this synchronizer has no peers."""
-        promote = self._board.promote
-        if promote is None:
-            return await (await self._leader(context)).Promote(request, context)
-        return await answer(context, promote(request))
+        if (promote := self._board.promote) is not None:
+            return await answer(context, promote(request))
+        if self._board.admin is None:
+            await refuse(context, self._board.not_leading())
+        return await self._board.admin.Promote(request, context)

@@ -36,7 +36,6 @@ from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
-from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.guard import Guard, identify_by
 from synchronizer_server.rpc.limits import PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -195,9 +194,7 @@ class Leader:
         self._peer_limits = PeerLimits(bounds, time.monotonic)
         guard = Guard(identify_by(None), self._peer_limits, self.process.node.refusals)
         board = self.process.board
-        self._server = grpc.aio.server(
-            options=server_options(), interceptors=(guard, DecodingInterceptor())
-        )
+        self._server = grpc.aio.server(options=server_options(), interceptors=(guard,))
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
             SwitchedSynchronizer(board), self._server
         )

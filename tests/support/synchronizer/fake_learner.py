@@ -28,7 +28,6 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
-from synchronizer_server.rpc.decoding import DecodingInterceptor
 from synchronizer_server.rpc.guard import Guard, Identify, identify_by
 from synchronizer_server.rpc.limits import PeerBounds, PeerLimits
 from synchronizer_server.rpc.refusals import Refusals
@@ -139,8 +138,7 @@ class Fleet:
         self.limits = PeerLimits(self.bounds, time.monotonic)
         identify = self.identify or identify_by(None)
         self.guard = Guard(identify, self.limits, self.refusals, self.denied)
-        passed = (self.guard, DecodingInterceptor())
-        self._server = grpc.aio.server(options=server_options(), interceptors=passed)
+        self._server = grpc.aio.server(options=server_options(), interceptors=(self.guard,))
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
             SynchronizerService(self.engine, self.joins), self._server
         )
