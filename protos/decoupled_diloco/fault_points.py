@@ -14,7 +14,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -109,18 +109,6 @@ class Fault:
                 return False
         return all(fnmatchcase(process, pattern or "*") for pattern in patterns)
 
-    def to_json(self) -> dict[str, object]:
-        """The fault as JSON values."""
-        return {
-            "name": self.name,
-            "point": str(self.point),
-            "action": str(self.action),
-            "nth": self.nth,
-            "process": self.process,
-            "hang_s": self.hang_s,
-            "after": None if self.after is None else str(self.after),
-        }
-
 
 def _act(fault: Fault) -> None:
     if fault.action is FaultAction.KILL:
@@ -178,14 +166,9 @@ class Faults:
 
     def to_text(self) -> str:
         """The value of the variable for this process."""
-        return json.dumps(
-            {
-                "log": str(self.log),
-                "process": self.process,
-                "faults": [fault.to_json() for fault in self.faults],
-                "clock": None if self.clock is None else str(self.clock),
-            }
-        )
+        faults = [asdict(fault) for fault in self.faults]
+        values = {"log": self.log, "process": self.process, "faults": faults, "clock": self.clock}
+        return json.dumps(values, default=str)
 
     @property
     def offset_s(self) -> float:

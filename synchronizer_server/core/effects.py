@@ -29,8 +29,14 @@ class Outcome(StrEnum):
     REFUSED = "refused"
 
 
+class Effect:
+    """An action that the core requests."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GrantSeed:
+class GrantSeed(Effect):
     """Ask this incarnation to upload the initial weights."""
 
     learner_id: str
@@ -38,7 +44,7 @@ class GrantSeed:
 
 
 @frequent
-class SendPull:
+class SendPull(Effect):
     """Ask a learner for its newest outer gradient of a fragment."""
 
     learner_id: str
@@ -48,7 +54,7 @@ class SendPull:
 
 
 @frequent
-class SendSchedule:
+class SendSchedule(Effect):
     """Notify every live learner of the fragments to copy at its next inner-step boundary."""
 
     global_step: int
@@ -56,7 +62,7 @@ class SendSchedule:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SendDrain:
+class SendDrain(Effect):
     """Ask a learner to finish its step and leave."""
 
     learner_id: str
@@ -65,14 +71,14 @@ class SendDrain:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SendStop:
+class SendStop(Effect):
     """Notify every learner that the run is complete."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fence:
+class Fence(Effect):
     """Close all open calls of this earlier incarnation with FENCED."""
 
     learner_id: str
@@ -80,7 +86,7 @@ class Fence:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CloseStream:
+class CloseStream(Effect):
     """Close the report stream of a learner, which may then reconnect."""
 
     learner_id: str
@@ -89,7 +95,7 @@ class CloseStream:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GrantData:
+class GrantData(Effect):
     """Send a data lease to this incarnation, or None if it cannot have another one yet."""
 
     learner_id: str
@@ -98,14 +104,14 @@ class GrantData:
 
 
 @frequent
-class StagePush:
+class StagePush(Effect):
     """Receive the bytes of this push."""
 
     key: PushKey
 
 
 @frequent
-class AcceptPush:
+class AcceptPush(Effect):
     """Accumulate this staged push, then answer `Outcome.ACCEPTED`.
 
     Attributes:
@@ -120,7 +126,7 @@ class AcceptPush:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AnswerPush:
+class AnswerPush(Effect):
     """Answer a push that is not accepted, and discard its staged bytes."""
 
     key: PushKey
@@ -130,7 +136,7 @@ class AnswerPush:
 
 
 @frequent
-class MergeRound:
+class MergeRound(Effect):
     """Compute the outer step of a round from the accumulated pushes.
 
     Attributes:
@@ -146,12 +152,12 @@ class MergeRound:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PersistSeed:
+class PersistSeed(Effect):
     """Persist the seed: every fragment, global step 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PublishSeed:
+class PublishSeed(Effect):
     """Publish the seed to every watcher."""
 
 
@@ -188,14 +194,14 @@ class RoundSummary:
 
 
 @frequent
-class PersistRound:
+class PersistRound(Effect):
     """Persist the record of a merged round."""
 
     summary: RoundSummary
 
 
 @frequent
-class PublishRound:
+class PublishRound(Effect):
     """Publish a persisted round to every watcher.
 
     Attributes:
@@ -207,7 +213,7 @@ class PublishRound:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WaitChanged:
+class WaitChanged(Effect):
     """The reason for a wait changed. An empty reason means that the wait ended.
 
     Attributes:
@@ -222,7 +228,7 @@ class WaitChanged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerChanged:
+class LearnerChanged(Effect):
     """A learner's membership state changed.
 
     Attributes:
@@ -237,7 +243,7 @@ class LearnerChanged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BeginSnapshot:
+class BeginSnapshot(Effect):
     """Pin the newest record and its fragments, and announce the snapshot to all learners.
 
     Attributes:
@@ -250,7 +256,7 @@ class BeginSnapshot:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeepSnapshot:
+class KeepSnapshot(Effect):
     """Write the manifest, which completes the snapshot. No more checkpoints are awaited.
 
     Attributes:
@@ -265,7 +271,7 @@ class KeepSnapshot:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndSnapshot:
+class EndSnapshot(Effect):
     """The snapshot ended. If it failed, delete its partial files.
 
     Attributes:
@@ -282,7 +288,7 @@ class EndSnapshot:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuarantineChanged:
+class QuarantineChanged(Effect):
     """A learner entered or left quarantine.
 
     Attributes:
@@ -297,7 +303,7 @@ class QuarantineChanged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CountersCut:
+class CountersCut(Effect):
     """A learner's implausible counters were clamped. Emitted once per run of such pushes.
 
     Attributes:
@@ -310,7 +316,7 @@ class CountersCut:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RollBackFailed:
+class RollBackFailed(Effect):
     """A rollback that had been accepted could not be carried out."""
 
     fragment: int
@@ -318,7 +324,7 @@ class RollBackFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class AskDonor:
+class AskDonor(Effect):
     """Ask a learner for its inner state.
 
     Attributes:
@@ -337,7 +343,7 @@ class AskDonor:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DropDonor:
+class DropDonor(Effect):
     """Stop reading from this donor of a recovery."""
 
     recovery_id: str
@@ -347,7 +353,7 @@ class DropDonor:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EndRecovery:
+class EndRecovery(Effect):
     """Notify the recipient that this recovery failed."""
 
     recovery_id: str
@@ -356,39 +362,7 @@ class EndRecovery:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Completed:
+class Completed(Effect):
     """The last round is published, or a drain has nothing left to finish."""
 
     global_step: int
-
-
-Effect = (
-    GrantSeed
-    | GrantData
-    | SendPull
-    | SendSchedule
-    | SendDrain
-    | SendStop
-    | Fence
-    | CloseStream
-    | StagePush
-    | AcceptPush
-    | AnswerPush
-    | MergeRound
-    | PersistSeed
-    | PublishSeed
-    | PersistRound
-    | PublishRound
-    | WaitChanged
-    | LearnerChanged
-    | BeginSnapshot
-    | KeepSnapshot
-    | EndSnapshot
-    | QuarantineChanged
-    | CountersCut
-    | RollBackFailed
-    | AskDonor
-    | DropDonor
-    | EndRecovery
-    | Completed
-)

@@ -31,8 +31,14 @@ class PushKey(NamedTuple):
     fragment: int
 
 
+class Event:
+    """An input of the core."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerJoined:
+class LearnerJoined(Event):
     """A learner was granted an incarnation, which fences all its earlier ones.
 
     Attributes:
@@ -53,7 +59,7 @@ class LearnerJoined:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamOpened:
+class StreamOpened(Event):
     """A learner's report stream opened, so the learner can be pulled.
 
     Attributes:
@@ -66,7 +72,7 @@ class StreamOpened:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamClosed:
+class StreamClosed(Event):
     """A learner's report stream broke. The learner is excluded until it reconnects."""
 
     learner_id: str
@@ -74,7 +80,7 @@ class StreamClosed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerLeft:
+class LearnerLeft(Event):
     """A learner left the run cleanly."""
 
     learner_id: str
@@ -83,7 +89,7 @@ class LearnerLeft:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LearnerDrained:
+class LearnerDrained(Event):
     """An operator asks a learner to leave."""
 
     learner_id: str
@@ -91,7 +97,7 @@ class LearnerDrained:
 
 
 @frequent
-class Heard:
+class Heard(Event):
     """A heartbeat arrived from a learner. It proves liveness, not training progress."""
 
     learner_id: str
@@ -99,7 +105,7 @@ class Heard:
 
 
 @frequent
-class StepReported:
+class StepReported(Event):
     """A learner reported its progress after an inner step.
 
     Attributes:
@@ -124,7 +130,7 @@ class StepReported:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LossJudged:
+class LossJudged(Event):
     """A learner's loss has diverged from its peers', or is healthy again.
 
     Attributes:
@@ -136,7 +142,7 @@ class LossJudged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataRequested:
+class DataRequested(Event):
     """A learner requested a data lease. Requests with the same id get the same lease."""
 
     learner_id: str
@@ -145,7 +151,7 @@ class DataRequested:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PullDeclined:
+class PullDeclined(Event):
     """A learner cannot answer a pull now. It has weight 0 in that round."""
 
     learner_id: str
@@ -155,7 +161,7 @@ class PullDeclined:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PushPreparing:
+class PushPreparing(Event):
     """A pulled learner reports that it is working on its push.
 
     The header may be outstanding because the learner still encodes, or because the header is queued
@@ -166,7 +172,7 @@ class PushPreparing:
 
 
 @frequent
-class PushOpened:
+class PushOpened(Event):
     """The header of a push arrived. No bytes are staged until the core allows it.
 
     Attributes:
@@ -189,7 +195,7 @@ class PushOpened:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PushProgressed:
+class PushProgressed(Event):
     """More bytes of a push are staged."""
 
     key: PushKey
@@ -197,7 +203,7 @@ class PushProgressed:
 
 
 @frequent
-class PushHeld:
+class PushHeld(Event):
     """The leader began or ceased to make a push wait. That time is not the learner's.
 
     Attributes:
@@ -210,7 +216,7 @@ class PushHeld:
 
 
 @frequent
-class PushStaged:
+class PushStaged(Event):
     """A push is complete and has passed the digest, size and finiteness checks.
 
     Attributes:
@@ -223,7 +229,7 @@ class PushStaged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PushFailed:
+class PushFailed(Event):
     """A push failed validation, or its stream broke permanently.
 
     Attributes:
@@ -237,7 +243,7 @@ class PushFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedProgressed:
+class SeedProgressed(Event):
     """More bytes of a fragment's initial weights are staged."""
 
     learner_id: str
@@ -247,7 +253,7 @@ class SeedProgressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedStaged:
+class SeedStaged(Event):
     """The initial weights of a fragment are complete and valid."""
 
     learner_id: str
@@ -256,21 +262,21 @@ class SeedStaged:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedPersisted:
+class SeedPersisted(Event):
     """All fragments of the seed are persisted, with these versions."""
 
     versions: tuple[Version, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SumLost:
+class SumLost(Event):
     """A shard with part of a round's sum was lost before any acceptance reached a learner."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ShardsChanged:
+class ShardsChanged(Event):
     """The shards began or ceased to serve. No round pulls while they do not.
 
     Attributes:
@@ -281,7 +287,7 @@ class ShardsChanged:
 
 
 @frequent
-class RoundMerged:
+class RoundMerged(Event):
     """The outer step of a round is computed; its result has this version."""
 
     global_step: int
@@ -289,14 +295,14 @@ class RoundMerged:
 
 
 @frequent
-class RoundPersisted:
+class RoundPersisted(Event):
     """The record of a round is persisted, as the durability setting requires."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PersistFailed:
+class PersistFailed(Event):
     """The record of a round (0: the seed) could not be persisted and will be retried.
 
     Attributes:
@@ -310,7 +316,7 @@ class PersistFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RoundHeld:
+class RoundHeld(Event):
     """The record of a round is persisted, but the commit barrier holds it back.
 
     Attributes:
@@ -323,14 +329,14 @@ class RoundHeld:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class QuorumSet:
+class QuorumSet(Event):
     """An operator set the minimum quorum."""
 
     quorum: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RollBack:
+class RollBack(Event):
     """An operator rolls a fragment back. Check `SynchronizerCore.roll_back_refusal` first.
 
     Attributes:
@@ -343,19 +349,19 @@ class RollBack:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SeedForbidden:
+class SeedForbidden(Event):
     """A joining learner holds merged versions of this run, so it must not be seeded again."""
 
     learner_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DrainStarted:
+class DrainStarted(Event):
     """The synchronizer is stopping. Rounds in flight finish, and no new round opens."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryAsked:
+class RecoveryAsked(Event):
     """A learner asks for the inner state of a peer.
 
     Attributes:
@@ -370,7 +376,7 @@ class RecoveryAsked:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DonationProgressed:
+class DonationProgressed(Event):
     """More of a donor's inner state arrived, or the donor reported that it is copying.
 
     Attributes:
@@ -388,7 +394,7 @@ class DonationProgressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DonationFailed:
+class DonationFailed(Event):
     """A donor declined, disconnected or sent invalid data."""
 
     recovery_id: str
@@ -398,12 +404,12 @@ class DonationFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotWanted:
+class SnapshotWanted(Event):
     """An operator asked for a snapshot: the next round that is committed becomes its cut."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotRecorded:
+class SnapshotRecorded(Event):
     """A learner wrote its checkpoint for a snapshot, or ``missing`` explains why not."""
 
     learner_id: str
@@ -413,7 +419,7 @@ class SnapshotRecorded:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotProgressed:
+class SnapshotProgressed(Event):
     """A learner has copied or written more of its checkpoint for the pending snapshot.
 
     Attributes:
@@ -426,14 +432,14 @@ class SnapshotProgressed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotKept:
+class SnapshotKept(Event):
     """The manifest of the snapshot with this cut is durable."""
 
     global_step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotFailed:
+class SnapshotFailed(Event):
     """The synchronizer's share of a snapshot, or the manifest, could not be written."""
 
     global_step: int
@@ -441,47 +447,19 @@ class SnapshotFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryEnded:
+class RecoveryEnded(Event):
     """The recipient received everything or disconnected."""
 
     recovery_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tick:
+class Tick(Event):
     """Time passed; sent at `SynchronizerCore.wake_at`."""
 
 
 MembershipEvent = LearnerJoined | StreamOpened | StreamClosed | LearnerLeft
-PushEvent = (
-    PullDeclined | PushPreparing | PushOpened | PushProgressed | PushHeld | PushStaged | PushFailed
-)
 RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
 SnapshotEvent = (
     SnapshotWanted | SnapshotProgressed | SnapshotRecorded | SnapshotKept | SnapshotFailed
-)
-Event = (
-    MembershipEvent
-    | LearnerDrained
-    | Heard
-    | StepReported
-    | LossJudged
-    | DataRequested
-    | PushEvent
-    | SumLost
-    | ShardsChanged
-    | SeedProgressed
-    | SeedStaged
-    | SeedPersisted
-    | RoundMerged
-    | RoundPersisted
-    | PersistFailed
-    | RoundHeld
-    | QuorumSet
-    | RollBack
-    | SeedForbidden
-    | DrainStarted
-    | RecoveryEvent
-    | SnapshotEvent
-    | Tick
 )

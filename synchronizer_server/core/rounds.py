@@ -236,11 +236,3 @@ class Round:
             data_totals=self.data_totals,
             rolled_back=self.rolled_back,
         )
-
-
-def diagram() -> str:
-    """Returns the table as a Mermaid state diagram."""
-    lines = ["stateDiagram-v2", f"    [*] --> {RoundState.COLLECTING}"]
-    lines += [f"    {a} --> {b}: {what}" for (a, what), b in TRANSITIONS.items()]
-    lines += [f"    {end} --> [*]" for end in (RoundState.PUBLISHED, RoundState.ABANDONED)]
-    return "\n".join(lines)

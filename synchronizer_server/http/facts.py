@@ -14,7 +14,7 @@ from decoupled_diloco.fault_points import wall
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.election.leadership import Leadership
-from synchronizer_server.http.history import History, HistoryView
+from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Exposition, Source
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import RedisClient
@@ -51,38 +51,17 @@ class Sources:
     leadership: Leadership | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sample:
-    """A self-contained sample of the state, which another thread can encode.
+def sample(sources: Sources) -> Callable[[], bytes]:
+    """Samples the current state. Call it in the event loop.
 
-    Attributes:
-        time: seconds since the epoch.
-        status: the status of this process.
-        remembered: recent events, losses and weights.
-        leader_address: the leader's address; empty if unknown.
-        redis: address, state and detail of Redis; None if membership is in memory.
-        store_state: ``working``, ``failing`` or ``unknown``.
-        store_failure: reason code of the store's current failure; empty for none.
-        published_s: seconds since this term published a round; None before the first.
+    Returns:
+        A function that encodes the sample as one line of JSON. Call it in a thread: it queries the
+        file system.
     """
-
-    time: float
-    status: admin_pb2.GetStatusResponse
-    remembered: HistoryView
-    leader_address: str
-    redis: dict[str, str] | None
-    store_state: str
-    store_failure: str
-    published_s: float | None
-
-
-def take_sample(sources: Sources) -> Sample:
-    """Samples the current state. Call it in the event loop."""
-    source, leadership = sources.source, sources.leadership
+    source, now, remembered = sources.source, wall(), sources.history.view()
     status, engine = source.status(), source.engine()
-    address = sources.address
-    if status.role != "leading":
-        address = "" if leadership is None else leadership.leader_address()
+    leader = _leader(sources, status)
+    redis = None if sources.redis is None else _redis(sources.redis, source, engine)
     store_state, store_failure, published_s = "unknown", "", None
     if engine is not None:
         timings = engine.timings
@@ -90,49 +69,35 @@ def take_sample(sources: Sources) -> Sample:
         store_state = "failing" if store_failure else "working"
         if timings.published_at is not None:
             published_s = engine.deps.clock() - timings.published_at
-    return Sample(
-        time=wall(),
-        status=status,
-        remembered=sources.history.view(),
-        leader_address=address,
-        redis=None if sources.redis is None else _redis(sources.redis, source, engine),
-        store_state=store_state,
-        store_failure=store_failure,
-        published_s=published_s,
-    )
+
+    def encode() -> bytes:
+        values = {
+            "format": FORMAT,
+            "time": now,
+            "address": sources.address,
+            "peers": sources.peers,
+            "leader": leader,
+            "status": to_plain(status),
+            "redis": redis,
+            "store": _store(sources, store_state, store_failure),
+            "published_s": published_s,  # None before this term's first round
+            "shares": remembered.shares,
+            "losses": remembered.losses,
+            "events": [dataclasses.asdict(x) for x in remembered.events],
+        }
+        return json.dumps(values, separators=(",", ":"), allow_nan=False).encode()
+
+    return encode
 
 
-def encode(sources: Sources, seen: Sample) -> bytes:
-    """Returns a sample as one line of JSON. Call it in a thread: it queries the file system.
-
-    Args:
-        sources: the sources of the page's data.
-        seen: the sample.
-    """
-    remembered = seen.remembered
-    values = {
-        "format": FORMAT,
-        "time": seen.time,
-        "address": sources.address,
-        "peers": sources.peers,
-        "leader": _leader(seen),
-        "status": to_plain(seen.status),
-        "redis": seen.redis,
-        "store": _store(sources, seen),
-        "published_s": seen.published_s,
-        "shares": remembered.shares,
-        "losses": remembered.losses,
-        "events": [dataclasses.asdict(x) for x in remembered.events],
-    }
-    return json.dumps(values, separators=(",", ":"), allow_nan=False).encode()
-
-
-def _leader(seen: Sample) -> dict[str, Any] | None:
-    """Returns the leader as far as this process knows, or None."""
-    claim = seen.status.claim
+def _leader(sources: Sources, status: admin_pb2.GetStatusResponse) -> dict[str, Any] | None:
+    """Returns the leader as far as this process knows, or None. An unknown address is empty."""
+    claim, address = status.claim, sources.address
     if not claim.term:
         return None
-    return {"leader_id": claim.leader_id, "term": claim.term, "address": seen.leader_address}
+    if status.role != "leading":
+        address = "" if sources.leadership is None else sources.leadership.leader_address()
+    return {"leader_id": claim.leader_id, "term": claim.term, "address": address}
 
 
 def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[str, str]:
@@ -144,7 +109,7 @@ def _redis(redis: RedisClient, source: Source, engine: Engine | None) -> dict[st
     return {"address": redis.where, "state": state, "detail": detail}
 
 
-def _store(sources: Sources, seen: Sample) -> dict[str, Any]:
+def _store(sources: Sources, state: str, failure: str) -> dict[str, Any]:
     try:
         num_free: int | None = shutil.disk_usage(sources.store).free
     except OSError:
@@ -152,7 +117,7 @@ def _store(sources: Sources, seen: Sample) -> dict[str, Any]:
     return {
         "directory": str(sources.store),
         "durability": sources.durability,
-        "state": seen.store_state,
-        "reason": seen.store_failure,
+        "state": state,
+        "reason": failure,
         "bytes_free": num_free,
     }

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
-from synchronizer_server.http.facts import Sample, Sources, encode, take_sample
+from synchronizer_server.http.facts import Sources, sample
 
 _MAX_LOAD: Final = 0.05
 """Maximum share of event loop time for frames, and likewise for scrapes."""
@@ -57,32 +57,25 @@ class Throttled(Generic[T]):
         collect: collects the inputs in the event loop, and returns a function that computes the
             value in a thread.
         pause_s: minimum seconds between two computations.
-        clock: monotonic seconds.
     """
 
-    def __init__(
-        self,
-        collect: Callable[[], Callable[[], T]],
-        pause_s: float,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, collect: Callable[[], Callable[[], T]], pause_s: float) -> None:
         self._collect = collect
         self._pause_s = pause_s
-        self._clock = clock
         self._work: asyncio.Task[T] | None = None
-        self._next_at = clock()
+        self._next_at = time.monotonic()
 
     async def get(self) -> T:
         """Returns the last value if it is recent or being computed, or else a new one."""
-        if self._work is None or (self._work.done() and self._clock() >= self._next_at):
+        if self._work is None or (self._work.done() and time.monotonic() >= self._next_at):
             self._work = asyncio.get_running_loop().create_task(self._make())
         # A caller that disconnects must not cancel the work for the others.
         return await asyncio.shield(self._work)
 
     async def _make(self) -> T:
-        begun = self._clock()
+        begun = time.monotonic()
         finish = self._collect()
-        cost_s = self._clock() - begun
+        cost_s = time.monotonic() - begun
         made = await asyncio.to_thread(finish)
         self._next_at = begun + cost_s + max(self._pause_s, cost_s / _MAX_LOAD)
         return made
@@ -94,23 +87,15 @@ class Feed:
     Args:
         sources: the sources of the page's data.
         pause_s: minimum seconds between two frames.
-        clock: monotonic seconds.
 
     Attributes:
         pause_s: the current pause, which is longer after a costly or large frame.
     """
 
-    def __init__(
-        self,
-        sources: Sources,
-        *,
-        pause_s: float,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    def __init__(self, sources: Sources, *, pause_s: float) -> None:
         self._sources = sources
         self._shortest_s = self.pause_s = pause_s
-        self._clock = clock
-        self._next_at = clock()
+        self._next_at = time.monotonic()
         self._newest = Frame(0, b"", b"", b"")
         self._work: asyncio.Task[None] | None = None
         self._closed = False
@@ -123,7 +108,7 @@ class Feed:
     async def newest(self) -> Frame | None:
         """Returns the last frame if it is recent, or else a new one; None once closed."""
         seen = self._newest.number
-        is_recent = seen > 0 and self._clock() < self._next_at
+        is_recent = seen > 0 and time.monotonic() < self._next_at
         return await self.after(seen - 1 if is_recent else seen)
 
     async def after(self, number: int) -> Frame | None:
@@ -145,20 +130,20 @@ class Feed:
 
     async def _refresh(self) -> None:
         try:
-            await asyncio.sleep(max(self._next_at - self._clock(), 0.0))
-            self._next_at = self._clock() + self.pause_s  # also pause after a failure
-            begun = self._clock()
-            seen = take_sample(self._sources)
-            cost_s = self._clock() - begun
-            made = await asyncio.to_thread(self._make, seen, cost_s / _MAX_LOAD)
+            await asyncio.sleep(max(self._next_at - time.monotonic(), 0.0))
+            self._next_at = time.monotonic() + self.pause_s  # also pause after a failure
+            begun = time.monotonic()
+            encode = sample(self._sources)
+            cost_s = time.monotonic() - begun
+            made = await asyncio.to_thread(self._make, encode, cost_s / _MAX_LOAD)
             self._newest, self.pause_s = made
-            self._next_at = self._clock() + self.pause_s
+            self._next_at = time.monotonic() + self.pause_s
         finally:
             self._work = None
 
-    def _make(self, seen: Sample, least_s: float) -> tuple[Frame, float]:
+    def _make(self, encode: Callable[[], bytes], least_s: float) -> tuple[Frame, float]:
         """Returns the frame and the pause before the next one. Runs in a thread."""
-        body = encode(self._sources, seen)
+        body = encode()
         pause_s = max(self._shortest_s, least_s, len(body) / _MAX_BYTES_PER_S)
         body = b'{"pause_s":%.3f,%b' % (pause_s, body[1:])
         event = b"event: status\ndata: %b\n\n" % body

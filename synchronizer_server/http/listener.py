@@ -69,9 +69,7 @@ class StatusPage:
             on_stream=self._on_stream,
             limits=limits,
         )
-        self._runner = web.AppRunner(
-            self.pages.application(), access_log=None, logger=_SILENT, shutdown_timeout=_STOP_S
-        )
+        self._runner = web.AppRunner(self.pages.application(), shutdown_timeout=_STOP_S)
         self._server: asyncio.Server | None = None
         self._open: dict[web.RequestHandler, asyncio.TimerHandle | None] = {}
         """Open connections, oldest first, with their deadlines. Event streams have none."""
@@ -109,12 +107,12 @@ class StatusPage:
         server = self._runner.server
         if server is None or not self._has_room():
             return _Refusal()
-        handler = server()
+        handler = _Connection(server, self._forget)
         timer = asyncio.get_running_loop().call_later(
             self._limits.request_s, self._cut_off, handler
         )
         self._open[handler] = timer
-        return _Watched(handler, self._forget)
+        return handler
 
     def _has_room(self) -> bool:
         """Returns whether a new connection fits, evicting the oldest non-streaming one if needed.
@@ -146,33 +144,16 @@ class StatusPage:
             handler.transport.abort()
 
 
-class _Watched(asyncio.Protocol):
-    """Wraps a request handler and reports when its connection closes."""
+class _Connection(web.RequestHandler):
+    """Serves one connection, and reports when it closes."""
 
-    def __init__(
-        self, handler: web.RequestHandler, over: Callable[[web.RequestHandler], None]
-    ) -> None:
-        self._handler = handler
-        self._over = over
+    def __init__(self, server: web.Server, on_closed: Callable[[web.RequestHandler], None]) -> None:
+        super().__init__(server, loop=asyncio.get_running_loop(), access_log=None, logger=_SILENT)
+        self._on_closed = on_closed
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._handler.connection_made(transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._handler.data_received(data)
-
-    def eof_received(self) -> None:
-        self._handler.eof_received()
-
-    def pause_writing(self) -> None:
-        self._handler.pause_writing()
-
-    def resume_writing(self) -> None:
-        self._handler.resume_writing()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._over(self._handler)
-        self._handler.connection_lost(exc)
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._on_closed(self)
+        super().connection_lost(exc)
 
 
 class _Refusal(asyncio.Protocol):

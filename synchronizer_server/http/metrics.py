@@ -175,10 +175,6 @@ class Metrics:
 
         return finish
 
-    def exposition(self) -> Exposition:
-        """Collects and renders the metrics in the synchronizer's event loop."""
-        return self.collect()()
-
     def _put_shown(
         self, sheet: Sheet, learners: Iterable[pb.LearnerStatus], before: Baseline
     ) -> None:

@@ -4,7 +4,7 @@ from synchronizer_server.membership.base import Member, Membership, MembershipSt
 from synchronizer_server.membership.lease_base import LeaseStore, LeaseView
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.membership.memory_lease import MemoryLease
-from synchronizer_server.membership.memory_server import MemoryLeaseServer, Reachability
+from synchronizer_server.membership.memory_server import MemoryLeaseServer
 from synchronizer_server.membership.redis import RedisMembership
 from synchronizer_server.membership.redis_client import RedisClient
 from synchronizer_server.membership.redis_credentials import RedisFiles
@@ -19,7 +19,6 @@ __all__ = [
     "MemoryLease",
     "MemoryLeaseServer",
     "MemoryMembership",
-    "Reachability",
     "RedisClient",
     "RedisFiles",
     "RedisLease",

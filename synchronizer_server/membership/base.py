@@ -78,9 +78,6 @@ class Membership(Protocol):
         stored incarnation is ignored. An empty batch makes no call.
         """
 
-    async def members(self) -> list[Member]:
-        """Returns all members, oldest heartbeat first."""
-
     async def expire(self, older_than_s: float, term: int) -> list[Member]:
         """Removes the members whose last heartbeat is more than ``older_than_s`` seconds old.
 

@@ -129,6 +129,3 @@ class LeaseStore(Protocol):
                 Only a term above the claim's remains, which rejects the claim's delayed writes.
                 This also works after the lease has expired, if no later term has begun.
         """
-
-    async def aclose(self) -> None:
-        """Closes any connections. Calling it again does nothing."""

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import Member, MembershipState, check_quorum, stale_grant
-from synchronizer_server.membership.memory_server import MemoryClient, MemoryLeaseServer
+from synchronizer_server.membership.memory_server import MemoryLeaseServer
 
 
-class MemoryMembership(MemoryClient):
+class MemoryMembership:
     """A ``Membership`` that ends with the process. A restart uses the round record instead.
 
     Args:
@@ -24,84 +24,77 @@ class MemoryMembership(MemoryClient):
         *,
         server: MemoryLeaseServer | None = None,
     ) -> None:
-        super().__init__(server if server is not None else MemoryLeaseServer(clock))
+        self.server = server or MemoryLeaseServer(clock)
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
         """See ``Membership.grant_incarnation``."""
-        with self._connection() as server:
-            server.check_term(f"an incarnation of {learner_id}", proposed.term)
-            known = server.incarnations.get(learner_id, Incarnation(0, 0))
-            if known.term > proposed.term:
-                raise stale_grant(learner_id, proposed.term, known)
-            if known.number >= proposed.number and known != proposed:
-                return known
-            server.incarnations[learner_id] = proposed
-            server.last_seen[learner_id] = server.clock()
-            return proposed
+        server = self.server
+        server.check_term(f"an incarnation of {learner_id}", proposed.term)
+        known = server.incarnations.get(learner_id, Incarnation(0, 0))
+        if known.term > proposed.term:
+            raise stale_grant(learner_id, proposed.term, known)
+        if known.number >= proposed.number and known != proposed:
+            return known
+        server.incarnations[learner_id] = proposed
+        server.last_seen[learner_id] = server.clock()
+        return proposed
 
     async def heartbeat(self, batch: Mapping[str, Incarnation], term: int) -> None:
         """See ``Membership.heartbeat``."""
         if not batch:
             return
-        with self._connection() as server:
-            server.check_term(f"heartbeats of {len(batch)} learners", term)
-            now = server.clock()
-            for learner_id, incarnation in batch.items():
-                if incarnation >= server.incarnations.get(learner_id, incarnation):
-                    server.incarnations[learner_id] = incarnation
-                    server.last_seen[learner_id] = now
-
-    async def members(self) -> list[Member]:
-        """See ``Membership.members``."""
-        with self._connection() as server:
-            return _members(server)
+        server = self.server
+        server.check_term(f"heartbeats of {len(batch)} learners", term)
+        now = server.clock()
+        for learner_id, incarnation in batch.items():
+            if incarnation >= server.incarnations.get(learner_id, incarnation):
+                server.incarnations[learner_id] = incarnation
+                server.last_seen[learner_id] = now
 
     async def expire(self, older_than_s: float, term: int) -> list[Member]:
         """See ``Membership.expire``."""
-        with self._connection() as server:
-            server.check_term("an expiry", term)
-            silent = _members(server, older_than_s)
-            for member in silent:
-                del server.last_seen[member.learner_id]
-            return silent
+        server = self.server
+        server.check_term("an expiry", term)
+        silent = _members(server, older_than_s)
+        for member in silent:
+            del server.last_seen[member.learner_id]
+        return silent
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
         """See ``Membership.remove``."""
-        with self._connection() as server:
-            server.check_term(f"the removal of {learner_id}", term)
-            if server.incarnations.get(learner_id) != incarnation:
-                return False
-            return server.last_seen.pop(learner_id, None) is not None
+        server = self.server
+        server.check_term(f"the removal of {learner_id}", term)
+        if server.incarnations.get(learner_id) != incarnation:
+            return False
+        return server.last_seen.pop(learner_id, None) is not None
 
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
         check_quorum(quorum)
-        with self._connection() as server:
-            server.check_term(f"quorum {quorum}", term)
-            server.quorum = quorum
+        self.server.check_term(f"quorum {quorum}", term)
+        self.server.quorum = quorum
 
     async def mark_seeded(self, term: int) -> bool:
         """See ``Membership.mark_seeded``."""
-        with self._connection() as server:
-            server.check_term("the seed", term)
-            if server.seeded_term is not None:
-                return False
-            server.seeded_term = term
-            return True
+        server = self.server
+        server.check_term("the seed", term)
+        if server.seeded_term is not None:
+            return False
+        server.seeded_term = term
+        return True
 
     async def is_seeded(self) -> bool:
         """See ``Membership.is_seeded``."""
-        with self._connection() as server:
-            return server.seeded_term is not None
+        return self.server.seeded_term is not None
 
     async def read_back(self) -> MembershipState:
         """See ``Membership.read_back``."""
-        with self._connection() as server:
-            return MembershipState(
-                members=tuple(_members(server)),
-                quorum=server.quorum,
-                seeded=server.seeded_term is not None,
-            )
+        server = self.server
+        return MembershipState(
+            members=tuple(_members(server)),
+            quorum=server.quorum,
+            seeded=server.seeded_term is not None,
+        )
 
     async def aclose(self) -> None:
         """See ``Membership.aclose``."""

@@ -6,69 +6,68 @@ from collections.abc import Collection
 
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership.lease_base import LeaseView
-from synchronizer_server.membership.memory_server import HeldLease, MemoryClient, MemoryLeaseServer
+from synchronizer_server.membership.memory_server import HeldLease, MemoryLeaseServer
 
 
-class MemoryLease(MemoryClient):
+class MemoryLease:
     """A ``LeaseStore`` in memory. Each candidate has its own, connected to a shared server."""
+
+    def __init__(self, server: MemoryLeaseServer) -> None:
+        self.server = server
 
     async def read(self) -> LeaseView:
         """See ``LeaseStore.read``."""
-        with self._connection() as server:
-            return _view(server)
+        return _view(self.server)
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
         """See ``LeaseStore.acquire``."""
-        with self._connection() as server:
-            held = server.held()
-            if held is not None and held.claim == claim and server.term <= claim.term:
-                _take(server, claim, address, timeout_s)
-            elif held is None and server.term < claim.term and _may_follow(server, standby_id):
-                _take(server, claim, address, timeout_s)
-                named = (standby_id,) if server.in_sync is None else server.in_sync
-                _write(server, claim, named, 0)
-            return _view(server)
+        server = self.server
+        held = server.held()
+        if held is not None and held.claim == claim and server.term <= claim.term:
+            _take(server, claim, address, timeout_s)
+        elif held is None and server.term < claim.term and _may_follow(server, standby_id):
+            _take(server, claim, address, timeout_s)
+            named = (standby_id,) if server.in_sync is None else server.in_sync
+            _write(server, claim, named, 0)
+        return _view(server)
 
     async def renew(
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
         revision: int, deposes: bool = False,
     ) -> LeaseView:  # fmt: skip
         """See ``LeaseStore.renew``."""
-        with self._connection() as server:
-            if _is_free_for(server, claim, deposes=deposes) and server.term <= claim.term:
-                _take(server, claim, address, timeout_s)
-                if server.term < claim.term:
-                    _write(server, claim, in_sync, revision)
-            return _view(server)
+        server = self.server
+        if _is_free_for(server, claim, deposes=deposes) and server.term <= claim.term:
+            _take(server, claim, address, timeout_s)
+            if server.term < claim.term:
+                _write(server, claim, in_sync, revision)
+        return _view(server)
 
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
         """See ``LeaseStore.set_in_sync``."""
-        with self._connection() as server:
-            is_new = server.in_sync is None and server.term < claim.term
-            if not _is_free_for(server, claim) or (not is_new and server.term != claim.term):
-                return False
-            if server.in_sync_revision > revision:
-                return False
-            _write(server, claim, standby_ids, revision)
-            return True
+        server = self.server
+        is_new = server.in_sync is None and server.term < claim.term
+        if not _is_free_for(server, claim) or (not is_new and server.term != claim.term):
+            return False
+        if server.in_sync_revision > revision:
+            return False
+        _write(server, claim, standby_ids, revision)
+        return True
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
         """See ``LeaseStore.release``."""
-        with self._connection() as server:
-            held = server.held()
-            is_ours = held is not None and held.claim == claim
-            is_last = held is None and server.term == claim.term
-            if is_ours:
-                server.lease = None
-            if forget and (is_ours or is_last):
-                server.term, server.in_sync, server.in_sync_revision = claim.term + 1, None, 0
-
-    async def aclose(self) -> None:
-        """See ``LeaseStore.aclose``."""
+        server = self.server
+        held = server.held()
+        is_ours = held is not None and held.claim == claim
+        is_last = held is None and server.term == claim.term
+        if is_ours:
+            server.lease = None
+        if forget and (is_ours or is_last):
+            server.term, server.in_sync, server.in_sync_revision = claim.term + 1, None, 0
 
 
 def _take(server: MemoryLeaseServer, claim: Claim, address: str, timeout_s: float) -> None:

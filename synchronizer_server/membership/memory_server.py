@@ -1,27 +1,14 @@
-"""An in-memory stand-in for Redis, with client connections that can be made to fail."""
+"""An in-memory stand-in for Redis."""
 
 from __future__ import annotations
 
-import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from enum import StrEnum
 
-from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership.base import stale_term
-
-
-class Reachability(StrEnum):
-    """The state of one client's connection to the server."""
-
-    UP = "up"
-    CUT = "cut"
-    """Requests do not arrive."""
-    MUTE = "mute"
-    """Requests take effect, but their answers are lost."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,40 +73,3 @@ class MemoryLeaseServer:
         """
         if term < self.term:
             raise stale_term(subject, term, self.term)
-
-
-class MemoryClient:
-    """One process's connection to the server; base class of the in-memory stores.
-
-    Args:
-        server: the shared state.
-
-    Attributes:
-        server: the shared state.
-        link: state of the connection; set it to inject failures.
-    """
-
-    def __init__(self, server: MemoryLeaseServer) -> None:
-        self.server = server
-        self.link = Reachability.UP
-
-    @contextlib.contextmanager
-    def _connection(self) -> Iterator[MemoryLeaseServer]:
-        """Yields the server for one call.
-
-        Raises:
-            DilocoError: ``MEMBERSHIP_UNAVAILABLE`` before or after the call, depending on ``link``.
-        """
-        if self.link is Reachability.CUT:
-            raise _unavailable()
-        try:
-            yield self.server
-        finally:  # an error response is lost too
-            if self.link is Reachability.MUTE:
-                raise _unavailable()
-
-
-def _unavailable() -> DilocoError:
-    return DilocoError(
-        Reason.MEMBERSHIP_UNAVAILABLE, "the in-memory lease store does not answer; try again later"
-    )

@@ -13,7 +13,7 @@ from synchronizer_server.membership.base import (
     stale_grant,
     stale_term,
 )
-from synchronizer_server.membership.redis_client import RedisClient, Script
+from synchronizer_server.membership.redis_client import RedisClient
 
 
 class RedisMembership:
@@ -27,20 +27,12 @@ class RedisMembership:
         self._client = client
         names = ("incarnations", "heartbeats", "term", "quorum", "seeded")
         self._keys = [client.key(name) for name in names]
-        self._grant = client.script(scripts.GRANT)
-        self._heartbeat = client.script(scripts.HEARTBEAT)
-        self._members = client.script(scripts.MEMBERS)
-        self._expire = client.script(scripts.EXPIRE)
-        self._remove = client.script(scripts.REMOVE)
-        self._set_quorum = client.script(scripts.SET_QUORUM, replicated=True)
-        self._mark_seeded = client.script(scripts.MARK_SEEDED)
-        self._read_back = client.script(scripts.READ_BACK)
 
     async def grant_incarnation(self, learner_id: str, proposed: Incarnation) -> Incarnation:
         """See ``Membership.grant_incarnation``."""
         subject = f"an incarnation of {learner_id}"
         answer = await self._fenced(
-            self._grant, proposed.term, [learner_id, proposed.number], subject
+            scripts.GRANT, proposed.term, [learner_id, proposed.number], subject
         )
         known = self._client.incarnation(answer)
         if known.term > proposed.term:
@@ -54,30 +46,26 @@ class RedisMembership:
         args: list[str | int] = []
         for learner_id, incarnation in batch.items():
             args += [learner_id, incarnation.term, incarnation.number]
-        await self._fenced(self._heartbeat, term, args, f"heartbeats of {len(batch)} learners")
-
-    async def members(self) -> list[Member]:
-        """See ``Membership.members``."""
-        return self._listed(await self._members(self._keys, []))
+        await self._fenced(scripts.HEARTBEAT, term, args, f"heartbeats of {len(batch)} learners")
 
     async def expire(self, older_than_s: float, term: int) -> list[Member]:
         """See ``Membership.expire``."""
         age_us = round(older_than_s * 1e6)
-        return self._listed(await self._fenced(self._expire, term, [age_us], "an expiry"))
+        return self._listed(await self._fenced(scripts.EXPIRE, term, [age_us], "an expiry"))
 
     async def remove(self, learner_id: str, incarnation: Incarnation, term: int) -> bool:
         """See ``Membership.remove``."""
         args = [learner_id, str(incarnation)]
-        return bool(await self._fenced(self._remove, term, args, f"the removal of {learner_id}"))
+        return bool(await self._fenced(scripts.REMOVE, term, args, f"the removal of {learner_id}"))
 
     async def set_quorum(self, quorum: int, term: int) -> None:
         """See ``Membership.set_quorum``."""
         check_quorum(quorum)
-        await self._fenced(self._set_quorum, term, [quorum], f"quorum {quorum}")
+        await self._fenced(scripts.SET_QUORUM, term, [quorum], f"quorum {quorum}")
 
     async def mark_seeded(self, term: int) -> bool:
         """See ``Membership.mark_seeded``."""
-        return bool(await self._fenced(self._mark_seeded, term, [], "the seed"))
+        return bool(await self._fenced(scripts.MARK_SEEDED, term, [], "the seed"))
 
     async def is_seeded(self) -> bool:
         """See ``Membership.is_seeded``."""
@@ -85,13 +73,14 @@ class RedisMembership:
 
     async def read_back(self) -> MembershipState:
         """See ``Membership.read_back``."""
-        answer = await self._read_back(self._keys, [])
+        answer = await self._client.run(scripts.READ_BACK, self._keys)
         if not isinstance(answer, list) or len(answer) != 3:
             raise self._client.malformed("heartbeats", answer)
+        quorum, seeded, members = answer
         return MembershipState(
-            members=tuple(self._listed(answer[2])),
-            quorum=self._quorum(answer[0]),
-            seeded=self._seeded(answer[1]),
+            members=tuple(self._listed(members)),
+            quorum=None if quorum is None else self._client.number("quorum", quorum, at_least=1),
+            seeded=self._seeded(seeded),
         )
 
     async def aclose(self) -> None:
@@ -99,22 +88,20 @@ class RedisMembership:
         await self._client.aclose()
 
     async def _fenced(
-        self, script: Script, term: int, args: Sequence[str | int], subject: str
+        self, script: str, term: int, args: Sequence[str | int], subject: str
     ) -> object:
         """Runs a script that writes on behalf of ``term``, and returns its result.
 
         Raises:
             DilocoError: ``STALE_TERM``.
         """
-        answer = await script(self._keys, [term, *args])
+        replicated = script is scripts.SET_QUORUM
+        answer = await self._client.run(script, self._keys, term, *args, replicated=replicated)
         if not isinstance(answer, list) or len(answer) != 2:
             raise self._client.malformed("value", answer)
         if answer[0] != 1:
             raise stale_term(subject, term, self._client.term("term", answer[1]))
         return answer[1]
-
-    def _quorum(self, value: object) -> int | None:
-        return None if value is None else self._client.number("quorum", value, at_least=1)
 
     def _seeded(self, value: object) -> bool:
         return value is not None and self._client.term("seeded", value) > 0

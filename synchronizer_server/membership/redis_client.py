@@ -11,8 +11,9 @@ import contextlib
 import hashlib
 import logging
 import re
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from functools import cache
+from typing import Final
 
 from redis import exceptions as redis_errors
 
@@ -35,9 +36,6 @@ MAX_TERM: Final = 2**50
 
 A corrupt value with no room above it would block every later election or join.
 """
-
-Script = Callable[[Sequence[str], Sequence[str | int]], Coroutine[Any, Any, object]]
-"""Runs a script with keys and arguments, and returns the unvalidated reply."""
 
 _INCARNATION: Final = re.compile(rb"(\d{1,16})\.(\d{1,16})")
 _NUMBER: Final = re.compile(rb"\d{1,18}")
@@ -63,7 +61,7 @@ _CODES: Final = {
 
 
 class RedisClient:
-    """Connections of one process to Redis (5 or newer) or Valkey, for one group of one run.
+    """Connections of one process to Redis (5 or newer) or Valkey, for one run.
 
     A call never takes longer than ``timeout_s``: a Redis that is gone or frozen gives
     ``MEMBERSHIP_UNAVAILABLE``. After any failure, the client closes its connections and looks for
@@ -72,7 +70,6 @@ class RedisClient:
     Args:
         address: see `parse_redis_address`.
         run_id: the run; it is part of every key.
-        group: group of fragments.
         files: certificates and passwords.
         timeout_s: deadline of a whole call, including the search for the primary.
         min_replicas: replicas that must acknowledge a replicated script. None means one with
@@ -93,7 +90,6 @@ class RedisClient:
         address: str,
         run_id: str,
         *,
-        group: int = 0,
         files: RedisFiles = _NO_FILES,
         timeout_s: float = 2.0,
         min_replicas: int | None = None,
@@ -107,7 +103,7 @@ class RedisClient:
         self.run_id = run_id
         self.trouble: str | None = None
         # the braces make a Redis cluster keep all keys of a run on one node, as scripts need
-        self._prefix = f"diloco:{{{run_id}}}:g{group}:"
+        self._prefix = f"diloco:{{{run_id}}}:g0:"
         self._timeout_s = timeout_s
         self._min_replicas = 1 if min_replicas is None and parsed.service else min_replicas
         # Enough for a stale connection, every configured node, and a redirection.
@@ -122,24 +118,23 @@ class RedisClient:
         self._primary = PrimaryLocator(parsed, self._connections, timeout_s / 2)
 
     def key(self, name: str) -> str:
-        """Returns the full Redis key for a name in this run and group."""
+        """Returns the full Redis key for a name in this run."""
         return self._prefix + name
 
-    def script(self, text: str, *, replicated: bool = False) -> Script:
-        """Wraps a Lua script as a call: one EVALSHA, after loading the script if needed.
+    async def run(
+        self, script: str, keys: Sequence[str], *args: str | int, replicated: bool = False
+    ) -> object:
+        """Runs a Lua script with one EVALSHA, after loading it if needed. The reply is unvalidated.
 
         Args:
-            text: the script. It must be safe to repeat.
+            script: its text. It must be safe to repeat.
+            keys: its ``KEYS``.
+            *args: its ``ARGV``.
             replicated: return only once ``min_replicas`` replicas hold everything that the script
                 wrote or read, and raise `NotReplicatedError` otherwise.
         """
-        digest = hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
-
-        async def run(keys: Sequence[str], args: Sequence[str | int]) -> object:
-            command = ("EVALSHA", digest, len(keys), *keys, *args)
-            return await self._call(command, text, replicated=replicated)
-
-        return run
+        command = ("EVALSHA", _sha1(script), len(keys), *keys, *args)
+        return await self._call(command, script, replicated=replicated)
 
     async def get(self, name: str) -> object:
         """Returns the unvalidated bytes of a key, or None if it does not exist."""
@@ -330,6 +325,11 @@ class RedisClient:
             f"Redis at {self.where} cannot be used ({why}); {remedy}",
             address=self.where,
         )
+
+
+@cache
+def _sha1(script: str) -> str:
+    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
 def _check(reply: object) -> None:

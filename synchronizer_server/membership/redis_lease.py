@@ -10,7 +10,7 @@ from typing import Final
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import lease_scripts
 from synchronizer_server.membership.lease_base import LeaseView
-from synchronizer_server.membership.redis_client import MAX_EXACT, RedisClient, Script
+from synchronizer_server.membership.redis_client import MAX_EXACT, RedisClient
 
 _SIGNATURE: Final = re.compile(r"(?:[0-9a-f]{2}){0,64}")
 _NUM_HELD: Final = 6
@@ -22,28 +22,23 @@ class RedisLease:
     """A ``LeaseStore`` in Redis. Leases expire by Redis's clock.
 
     Args:
-        client: the process's shared Redis client; ``aclose`` closes it.
+        client: the process's shared Redis client.
     """
 
     def __init__(self, client: RedisClient) -> None:
         self._client = client
         self._keys = [client.key(name) for name in ("lease", "term", "in_sync", "in_sync_revision")]
-        self._read = client.script(lease_scripts.READ, replicated=True)
-        self._acquire = client.script(lease_scripts.ACQUIRE, replicated=True)
-        self._renew = client.script(lease_scripts.RENEW, replicated=True)
-        self._set_in_sync = client.script(lease_scripts.SET_IN_SYNC, replicated=True)
-        self._release = client.script(lease_scripts.RELEASE, replicated=True)
 
     async def read(self) -> LeaseView:
         """See ``LeaseStore.read``."""
-        return self._view(await self._read(self._keys, []))
+        return self._view(await self._run(lease_scripts.READ))
 
     async def acquire(
         self, claim: Claim, *, address: str, timeout_s: float, standby_id: str
     ) -> LeaseView:
         """See ``LeaseStore.acquire``."""
         args = [*self._claimed(claim), address, _milliseconds(timeout_s), standby_id]
-        return self._view(await self._acquire(self._keys, args))
+        return self._view(await self._run(lease_scripts.ACQUIRE, *args))
 
     async def renew(
         self, claim: Claim, *, address: str, timeout_s: float, in_sync: Collection[str],
@@ -53,26 +48,23 @@ class RedisLease:
         assert 0 <= revision <= MAX_EXACT, f"revision {revision}"
         args = [*self._claimed(claim), address, _milliseconds(timeout_s)]
         args += [_listed(in_sync), revision, "depose" if deposes else ""]
-        return self._view(await self._renew(self._keys, args))
+        return self._view(await self._run(lease_scripts.RENEW, *args))
 
     async def set_in_sync(
         self, claim: Claim, standby_ids: Collection[str], *, revision: int
     ) -> bool:
         """See ``LeaseStore.set_in_sync``."""
         assert 1 <= revision <= MAX_EXACT, f"revision {revision}"
-        return await self._run(self._set_in_sync, claim, _listed(standby_ids), revision) == 1
+        args = [*self._claimed(claim), "", 0, _listed(standby_ids), revision]
+        return await self._run(lease_scripts.SET_IN_SYNC, *args) == 1
 
     async def release(self, claim: Claim, *, forget: bool = False) -> None:
         """See ``LeaseStore.release``."""
-        await self._run(self._release, claim, "forget" if forget else "", 0)
+        args = [*self._claimed(claim), "", 0, "forget" if forget else "", 0]
+        await self._run(lease_scripts.RELEASE, *args)
 
-    async def aclose(self) -> None:
-        """See ``LeaseStore.aclose``."""
-        await self._client.aclose()
-
-    async def _run(self, script: Script, claim: Claim, ids: str, revision: int) -> object:
-        """Runs a script that neither acquires nor extends the lease, and returns its reply."""
-        return await script(self._keys, [*self._claimed(claim), "", 0, ids, revision])
+    async def _run(self, script: str, *args: str | int) -> object:
+        return await self._client.run(script, self._keys, *args, replicated=True)
 
     def _claimed(self, claim: Claim) -> list[str | int]:
         assert claim.run_id == self._client.run_id, "a lease serves one run"

@@ -97,16 +97,16 @@ return {1, 0}
 )
 """ARGV: term, then learner id, term and number for each learner."""
 
-MEMBERS: Final = _COMMON + "return members('+inf')"
-"""Returns id, incarnation and age in microseconds of each member, oldest heartbeat first."""
-
 READ_BACK: Final = (
     _COMMON
     + """
 return {redis.call('GET', KEYS[4]), redis.call('GET', KEYS[5]), members('+inf')}
 """
 )
-"""Returns K, the mark of a seeded run, and what ``MEMBERS`` returns."""
+"""Returns K, the mark of a seeded run, and the members, oldest heartbeat first.
+
+Each member is its id, its incarnation and its age in microseconds.
+"""
 
 EXPIRE: Final = (
     _FENCE
@@ -117,7 +117,7 @@ for i = 1, #silent, 3 do redis.call('ZREM', KEYS[2], silent[i]) end
 return {1, silent}
 """
 )
-"""ARGV: term, age in microseconds to exceed. Result: the removed members, as ``MEMBERS``."""
+"""ARGV: term, age in microseconds to exceed. Result: the removed members, as ``READ_BACK``."""
 
 REMOVE: Final = (
     _FENCE

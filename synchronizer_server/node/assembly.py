@@ -27,7 +27,7 @@ from synchronizer_server.core.effects import RoundSummary
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.commits import Committer, Persisted
+from synchronizer_server.fragments.commits import Committer, Persisted, RecordMaker
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
@@ -140,10 +140,14 @@ async def assemble(
     check_codecs(settings)
     store, membership, runner = resources.store, resources.membership, resources.store_runner
     loaded = await _load(resources, settings.run_id, load or store.load)
-    layout = await _stored_layout(resources, settings) if loaded is not None else None
-    settings = settings if layout is None else settings.resolved(layout.strategy)
+    layout = restored = None
+    if loaded is not None:
+        # Off the event loop, which must renew the lease while a large layout is built.
+        layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
+        settings = settings.resolved(layout.strategy)
+        _check_data(loaded[0], settings)
+        restored = restored_from(loaded[0], await _read_back(membership), settings.quorum)
     claim = claim or _lone_claim(settings, store)
-    restored = await _restored(loaded[0], membership, settings) if loaded is not None else None
     deps = Dependencies(
         settings=settings,
         core=_new_core(settings, layout, claim.term, restored, resources.clock()),
@@ -164,18 +168,12 @@ async def assemble(
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
-    await _open_term(engine, resources, loaded, restored)
+    await _open_term(engine, resources, loaded)
     if before_serving is not None:
         await before_serving()
     if loaded is not None:
         await engine.rounds.mark_seeded()  # Redis may have been down when the run was seeded
     return Assembled(engine=engine, joins=_join_handler(engine, resources, loaded))
-
-
-async def _stored_layout(resources: Resources, settings: RunSettings) -> Layout:
-    """Runs off the event loop, which must renew the lease while a large layout is built."""
-    store = resources.store
-    return await resources.store_runner.submit(lambda: layout_from(store.read_run(), settings))
 
 
 def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -> JoinHandler:
@@ -222,17 +220,15 @@ def _new_committer(settings: RunSettings, resources: Resources, term: int) -> Co
         digest_runner=resources.digest_runner or resources.tensors_runner,
         updates=UpdateHistory(settings.retained_updates),
         term=term,
-        make_record=lambda *_: _never(),
+        make_record=_never,
     )
 
 
-def _never() -> RoundRecord:
+def _never(*_: object) -> RoundRecord:
     raise AssertionError("no record is made before the engine exists")
 
 
-def _record_maker(
-    engine: Engine, went_back: WentBack | None
-) -> Callable[[int, tuple[Version, ...], RoundSummary | None], RoundRecord]:
+def _record_maker(engine: Engine, went_back: WentBack | None) -> RecordMaker:
     def make(
         global_step: int, versions: tuple[Version, ...], summary: RoundSummary | None
     ) -> RoundRecord:
@@ -252,15 +248,10 @@ def _record_maker(
     return make
 
 
-def _begin_term(
-    engine: Engine,
-    store: RoundStore,
-    loaded: Loaded | None,
-    restored: Restored | None,
-) -> None:
+def _begin_term(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:
     term = engine.core.state.term
     journal = engine.deps.journal
-    if loaded is None or restored is None:
+    if loaded is None:
         store.begin_term(term)
         journal.write("start", term=term, global_step=0, restored=False)
         logger.info("starting a new run in term %d", term)
@@ -276,22 +267,16 @@ def _begin_term(
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
 
-async def _open_term(
-    engine: Engine, resources: Resources, loaded: Loaded | None, restored: Restored | None
-) -> None:
+async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None) -> None:
     """Begins the term in the store, and hands the store's content to the engine."""
     store, runner = resources.store, resources.store_runner
-    await runner.submit(lambda: _begin_term(engine, store, loaded, restored))
+    await runner.submit(lambda: _begin_term(engine, store, loaded))
     _start(engine, store, loaded)
     engine.snapshots.start(await runner.submit(store.snapshots))
     await engine.buffers.load()
 
 
-def _start(
-    engine: Engine,
-    store: RoundStore,
-    loaded: Loaded | None,
-) -> None:
+def _start(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:
     """Initializes the fragments, the update history and replication from the loaded state."""
     deps = engine.deps
     deps.committer.make_record = _record_maker(engine, _last_restore(loaded))
@@ -335,16 +320,6 @@ def _lone_claim(settings: RunSettings, store: RoundStore) -> Claim:
     """Returns the claim of a synchronizer without peers."""
     term = 1 + store.highest_term()
     return Claim(run_id=settings.run_id, term=term, leader_id=secrets.token_hex(8))
-
-
-async def _restored(record: RoundRecord, membership: Membership, settings: RunSettings) -> Restored:
-    """Returns the state from which the core resumes.
-
-    Raises:
-        UsageError: CONFIG_CONFLICT.
-    """
-    _check_data(record, settings)
-    return restored_from(record, await _read_back(membership), settings.quorum)
 
 
 def _check_data(record: RoundRecord, settings: RunSettings) -> None:

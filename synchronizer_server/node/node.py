@@ -63,7 +63,7 @@ class Node:
         self._copy: StandbyCopy | None = None
         self._promotion: PromotionHandler | None = None
         if election is not None:
-            self._copy = StandbyCopy(run, settings, resources, election)
+            self._copy = StandbyCopy(run, resources, election)
             self._promotion = PromotionHandler(election.leadership, self._copy)
             board.not_leading, board.follower_status = self.not_leading, self._copy.status
             board.promote, board.on_claim = self._promotion.promote, election.leadership.on_claim
@@ -227,8 +227,8 @@ class Node:
         if election is not None and deps.replicas is not None:
             deps.on_claim = election.leadership.on_claim
             deps.addresses = (election.address, *election.peers)
-            deps.replicas.barrier.on_hold = lambda reason, detail: _ignore(
-                engine.handle(ev.RoundHeld(reason=reason, detail=detail))
+            deps.replicas.barrier.on_hold = lambda reason, detail: engine.handle(
+                ev.RoundHeld(reason=reason, detail=detail)
             )
             state = engine.core.state
             deps.replicas.barrier.is_ending = lambda: state.finished or state.draining
@@ -266,7 +266,7 @@ class Node:
         engine.deps.journal.write("stop", global_step=self.ended_at, leads=leads)
         close_error = engine.close_error if leads else self.not_leading()
         if engine.deps.replicas is not None:
-            engine.deps.replicas.close(close_error)
+            engine.deps.replicas.leader.close(close_error)
         await engine.close(close_error)
         if engine.deps.tape is not None:
             engine.deps.tape.close()
@@ -309,7 +309,3 @@ async def _cannot_begin(leadership: Leadership, term: int, error: DilocoError) -
     leadership.cannot_begin(f"{error.reason}: {error.message}")
     # Other stores in the in-sync set still have all rounds, so keep the set if there are any.
     await leadership.give_up(error.message, forget=is_lost and leadership.core.is_alone)
-
-
-def _ignore(_: object) -> None:
-    """Discards the core's effects, which the engine has already carried out."""

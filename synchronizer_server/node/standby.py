@@ -19,9 +19,8 @@ from synchronizer_server.core.election import Role
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.replication.follower import Follower
-from synchronizer_server.replication.fragments import LocalStandbyFragments, StandbyFragments
+from synchronizer_server.replication.fragments import StandbyFragments
 from synchronizer_server.replication.sharded_fragments import ShardedStandbyFragments
-from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.status import shard_statuses
 
 logger = logging.getLogger(__name__)
@@ -34,14 +33,11 @@ class StandbyCopy:
 
     Args:
         run: settings of the run.
-        settings: settings of this process.
         resources: store, membership, runners and clock.
         election: this process's election resources.
     """
 
-    def __init__(
-        self, run: RunSettings, settings: ServerSettings, resources: Resources, election: Election
-    ) -> None:
+    def __init__(self, run: RunSettings, resources: Resources, election: Election) -> None:
         self._run = run
         self._resources = resources
         self._election = election
@@ -132,7 +128,7 @@ class StandbyCopy:
 
     def _new_fragments(self) -> StandbyFragments:
         if (shards := self._resources.shards) is None:
-            return LocalStandbyFragments()
+            return StandbyFragments()
         return ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
 
     def _set_shards_problem(self, problem: str) -> None:

@@ -46,7 +46,7 @@ class CommitBarrier:
         self._lease_store = lease_store
         self._clock = clock
         self._notify = notify
-        self.on_hold: Callable[[str, str], None] = lambda *_: None
+        self.on_hold: Callable[[str, str], object] = lambda *_: None
         self.is_ending: Callable[[], bool] = lambda: False
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
@@ -117,8 +117,7 @@ class CommitBarrier:
         assert self._released is None, "rounds commit one after the other"
         future: asyncio.Future[replication.Release] = asyncio.get_running_loop().create_future()
         self._released = future
-        held = self._held()
-        self._do(self.core.on_persisted(global_step, lease_held=held, now=self._clock()))
+        self._do(self.core.on_persisted(global_step, lease_held=self._held(), now=self._clock()))
         try:
             return await future
         finally:
@@ -133,8 +132,7 @@ class CommitBarrier:
 
     def connected(self, standby_id: str) -> None:
         """Records that a standby's stream opened."""
-        held = self._held()
-        self._do(self.core.on_connected(standby_id, lease_held=held, now=self._clock()))
+        self._do(self.core.on_connected(standby_id, lease_held=self._held(), now=self._clock()))
 
     def acked(self, standby_id: str, term: int, global_step: int) -> None:
         """Records that a standby has persisted up to a round. Acks of other terms are ignored."""
@@ -152,8 +150,7 @@ class CommitBarrier:
         """Records that a standby's stream ended."""
         level = logging.INFO if self.is_ending() else logging.WARNING
         logger.log(level, "standby %s has disconnected", standby_id)
-        held = self._held()
-        self._do(self.core.on_lost(standby_id, lease_held=held, now=self._clock()))
+        self._do(self.core.on_lost(standby_id, lease_held=self._held(), now=self._clock()))
 
     # -- effects ---------------------------------------------------------------------------------
 
@@ -168,8 +165,7 @@ class CommitBarrier:
         return self._leadership.may_publish()
 
     def _advance(self) -> None:
-        held = self._held()
-        self._do(self.core.advance(lease_held=held, now=self._clock()))
+        self._do(self.core.advance(lease_held=self._held(), now=self._clock()))
 
     def _do(self, effects: list[replication.Effect]) -> None:
         for effect in effects:

@@ -45,7 +45,7 @@ from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
-from synchronizer_server.replication.fragments import LocalStandbyFragments, StandbyFragments
+from synchronizer_server.replication.fragments import StandbyFragments
 from synchronizer_server.replication.messages import (
     check_num_shards,
     check_settings,
@@ -59,6 +59,7 @@ from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
 
@@ -91,6 +92,7 @@ class Follower:
         claim: claim of the leader that was last followed.
         description: the stored description of the run.
         record: the newest record that is persisted here.
+        highest_term: the highest term that has begun here; 0 if none, or before it is loaded.
     """
 
     def __init__(
@@ -107,7 +109,7 @@ class Follower:
         opener: ChannelOpener = open_channel,
         fragments: StandbyFragments | None = None,
     ) -> None:
-        self._fragments: StandbyFragments = fragments or LocalStandbyFragments()
+        self._fragments = fragments or StandbyFragments()
         self._opener = opener
         self._store = store
         self._runner = runner
@@ -118,7 +120,7 @@ class Follower:
         self._security = security
         self._on_change = on_change
         self._states: WarmStates | None = None  # None until the store is loaded
-        self._highest_term = 0
+        self.highest_term = 0
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
@@ -128,11 +130,6 @@ class Follower:
         self.claim: Claim | None = None
         self.description: RunDescription | None = None
         self.record: RoundRecord | None = None
-
-    @property
-    def highest_term(self) -> int:
-        """The highest term that has begun in this store; 0 if none, or before it is loaded."""
-        return self._highest_term
 
     @property
     def persisted(self) -> tuple[int, int] | None:
@@ -156,7 +153,7 @@ class Follower:
             for fragment, version in enumerate(self.record.versions if self.record else ()):
                 states.put(fragment, version, loaded[fragment])
             self.description = self._store.read_run()
-            self._highest_term = self._store.highest_term()
+            self.highest_term = self._store.highest_term()
             self._states = states
         return self._states
 
@@ -225,15 +222,7 @@ class Follower:
         jobs = [self._receive(call, due), self._keep(call, due)]
         if support.takes_progress:
             jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
-        work = [asyncio.ensure_future(job) for job in jobs]
-        try:
-            done, _ = await asyncio.wait(work, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-        finally:
-            for task in work:
-                task.cancel()
-            await asyncio.gather(*work, return_exceptions=True)
+        await first_of(*jobs)
 
     async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
@@ -347,7 +336,7 @@ class Follower:
                 f"it repeats the claim of {claim.leader_id}, but does not prove that it holds the "
                 "key of this run; check which process listens at that address",
             )
-        known = max(self._highest_term, highest.term if highest is not None else 0)
+        known = max(self.highest_term, highest.term if highest is not None else 0)
         if claim.term < known:
             raise DilocoError(
                 Reason.STALE_TERM,
@@ -456,7 +445,7 @@ class Follower:
         held = self.persisted
         if held is None or held < (transfer.record.term, transfer.record.global_step):
             self.record = transfer.record
-        self._highest_term = max(self._highest_term, transfer.record.term)
+        self.highest_term = max(self.highest_term, transfer.record.term)
 
 
 def _check_same_leader(claim: Claim, highest: Claim) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
 from decoupled_diloco.outer import FragmentState
 from synchronizer_server.core.records import RoundRecord
@@ -19,61 +19,41 @@ class Stored(Protocol):
     record: RoundRecord | None
 
 
-class StandbyFragments(Protocol):
-    """Holds a standby's fragments: `LocalStandbyFragments` or `ShardedStandbyFragments`.
+class StandbyFragments:
+    """Holds a standby's fragments in its store. `ShardedStandbyFragments` holds them in shards.
 
     A record from the leader goes through `fetch`, is stored, and is acknowledged after `commit`.
+
+    Attributes:
+        num_shards: the number of shards, which must be the leader's; 0 for none.
     """
 
-    @property
-    def num_shards(self) -> int:
-        """The number of shards, which must be the leader's; 0 for none."""
+    num_shards = 0
 
     async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
-        """Runs ``follow`` whenever the fragments are in reach, until cancelled.
+        """Runs ``follow`` whenever the fragments are in reach, as a store always is.
 
         The other methods, except `hand_over`, may be called only from ``follow``.
 
         Raises:
             DilocoError: an error of ``follow`` that waiting does not cure.
         """
+        await follow()
 
     def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
-        """Sets the run, and the addresses of the leader's shards."""
+        """Sets the run, and the addresses of the leader's shards. A store needs neither."""
 
     async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
-        """Adds the fragments that do not come with a record, and reports their bytes.
+        """Adds the fragments that the replication stream does not carry, and reports their bytes.
 
         Raises:
             DilocoError: STALE_BASE if the leader has moved on; a shard has failed.
         """
-
-    async def commit(self, record: RoundRecord) -> None:
-        """Notes that the store has a record, so that earlier versions may go."""
-
-    def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
-        """Returns the states of the newest record, with which a term begins."""
-
-
-class LocalStandbyFragments:
-    """The `StandbyFragments` of a synchronizer without shards. Its store holds them."""
-
-    num_shards: Final = 0
-
-    async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
-        """Runs ``follow`` once, because the store is always in reach."""
-        await follow()
-
-    def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
-        """Does nothing, because the store has the description."""
-
-    async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:
-        """Adds nothing, because the replication stream carries the fragments."""
         return transfer
 
     async def commit(self, record: RoundRecord) -> None:
-        """Does nothing, because the store removes earlier versions itself."""
+        """Notes that the store has a record, so that shards may drop earlier versions."""
 
     def hand_over(self, record: RoundRecord, warm: WarmStates) -> dict[int, FragmentState]:
-        """See `StandbyFragments`."""
+        """Returns the states of the newest record, with which a term begins."""
         return warm.take_all(record.versions)

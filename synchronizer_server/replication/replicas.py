@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.core.replication import ReplicationCore
 from synchronizer_server.election.leadership import Leadership
@@ -108,10 +107,6 @@ class Replicas:
                 await asyncio.sleep(self._settings.lease_timeout_s / _NOTICES_PER_TIMEOUT)
         finally:
             barrier.cancel()
-
-    def close(self, error: DilocoError) -> None:
-        """Ends every stream."""
-        self.leader.close(error)
 
     @property
     def lease_seconds(self) -> float:

@@ -12,7 +12,7 @@ from decoupled_diloco.outer import FragmentState, ShardedState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.replication.fragments import Stored
+from synchronizer_server.replication.fragments import StandbyFragments, Stored
 from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 _CONNECTING: Final = "connecting to the shards"
 
 
-class ShardedStandbyFragments:
+class ShardedStandbyFragments(StandbyFragments):
     """The `StandbyFragments` of a synchronizer with shards.
 
     The shards store a version before the standby stores its record. They drop earlier versions only
@@ -44,14 +44,10 @@ class ShardedStandbyFragments:
         self, shards: Shards, settings: RunSettings, on_problem: Callable[[str], None]
     ) -> None:
         self._shards, self._settings, self._on_problem = shards, settings, on_problem
+        self.num_shards = len(shards)
         self._sources: Sequence[str] = ()
         self._changes = ChangeLogger(logger)
         on_problem(_CONNECTING)
-
-    @property
-    def num_shards(self) -> int:
-        """See `StandbyFragments`."""
-        return len(self._shards)
 
     async def serve(self, stored: Stored, follow: Callable[[], Awaitable[None]]) -> None:
         """Follows only while all shards are connected, so that the leader never counts on less."""

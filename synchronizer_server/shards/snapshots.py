@@ -21,6 +21,7 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.links import ShardLink, checked
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
+from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 
@@ -74,9 +75,7 @@ class SnapshotTransfer:
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel(*tasks)
 
     async def _copy(self, link: ShardLink, command: _Command, relay: _Relay) -> None:
         remaining = {

@@ -29,8 +29,7 @@ class Totals:
         measured_h_rounds: number of those rounds.
         bytes_up: bytes of outer gradients by learner id.
         bytes_down: bytes of updates by learner id.
-        bytes_observed: bytes of updates to observers.
-        bytes_by_codec: all of these bytes, by leg (push, update, observer) and codec.
+        bytes_by_codec: all bytes, by leg (push, update, observer) and codec.
     """
 
     num_rounds: int = 0
@@ -42,15 +41,12 @@ class Totals:
     measured_h_rounds: int = 0
     bytes_up: Counter[str] = field(default_factory=Counter)
     bytes_down: Counter[str] = field(default_factory=Counter)
-    bytes_observed: int = 0
     bytes_by_codec: Counter[tuple[str, str]] = field(default_factory=Counter)
 
     def record_update(self, learner_id: str | None, num_bytes: int, codec: str) -> None:
         """Counts an update that was sent; None stands for an observer."""
         self.bytes_by_codec["observer" if learner_id is None else "update", codec] += num_bytes
-        if learner_id is None:
-            self.bytes_observed += num_bytes
-        else:
+        if learner_id is not None:
             self.bytes_down[learner_id] += num_bytes
 
     def record_push(self, learner_id: str, num_bytes: int, codec: str) -> None:

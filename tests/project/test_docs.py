@@ -20,7 +20,7 @@ from diloco_fleet.cli import diloco
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
 from synchronizer_server.cli import cli as diloco_synchronizer
-from synchronizer_server.core.rounds import diagram
+from tests.support.core.diagram import diagram
 
 ROOT = Path(__file__).parents[2]
 PAGES = [

@@ -1,6 +1,6 @@
 """gRPC options, addresses, deadlines and error conversion.
 
-Bulk and control traffic use separate connections (``own_connection``), so a large transfer never
+Bulk and control traffic use separate connections, so a large transfer never
 delays a heartbeat. Both ends configure keepalive, because the defaults would reject the other end's
 pings. Message limits stay at gRPC's default of 4 MiB; tensors travel in chunks.
 """
@@ -190,11 +190,7 @@ def _common_options(
 
 
 def channel_options(
-    address: str | Address,
-    purpose: str,
-    *,
-    own_connection: bool = True,
-    receive_bytes: int = MAX_MESSAGE_BYTES,
+    address: str | Address, purpose: str, *, receive_bytes: int = MAX_MESSAGE_BYTES
 ) -> Options:
     """Options of a client's channel.
 
@@ -202,7 +198,6 @@ def channel_options(
         address: the server's address; a loopback address never goes through an HTTP proxy.
         purpose: short label such as "control" or "bulk"; part of the user agent. A "control"
             channel must carry only small messages, because it has the short ping timeout.
-        own_connection: True for a TCP connection that no other channel of this process shares.
         receive_bytes: largest message that is accepted.
     """
     options = [
@@ -216,7 +211,7 @@ def channel_options(
         ("grpc.max_reconnect_backoff_ms", _milliseconds(RECONNECT_MAX_S)),
         ("grpc.min_reconnect_backoff_ms", _milliseconds(CONNECT_TIMEOUT_S)),
         ("grpc.dns_min_time_between_resolutions_ms", _milliseconds(RESOLVE_INTERVAL_S)),
-        ("grpc.use_local_subchannel_pool", int(own_connection)),
+        ("grpc.use_local_subchannel_pool", 1),  # No other channel shares its TCP connection.
     ]
     if is_loopback(address):
         options.append(("grpc.enable_http_proxy", 0))
@@ -250,7 +245,6 @@ def open_channel(
     purpose: str,
     security: Security = PLAINTEXT,
     *,
-    own_connection: bool = True,
     receive_bytes: int = MAX_MESSAGE_BYTES,
 ) -> grpc.aio.Channel:
     """Opens a channel; it connects when it is first used, and reconnects by itself.
@@ -259,16 +253,13 @@ def open_channel(
         address: ``host:port`` of the server.
         purpose: what the channel is for, see ``channel_options``.
         security: the credentials. The channel keeps the current ones; see ``RotatingChannel``.
-        own_connection: see ``channel_options``.
         receive_bytes: see ``channel_options``.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed address, CONFIG_CONFLICT for remote plaintext.
     """
     target = check_target(address, security)
-    options = channel_options(
-        target, purpose, own_connection=own_connection, receive_bytes=receive_bytes
-    )
+    options = channel_options(target, purpose, receive_bytes=receive_bytes)
     credentials = security.channel_credentials()
     if credentials is None:
         return grpc.aio.insecure_channel(str(target), options=options)

@@ -15,6 +15,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import (
     LeaseStore,
     LeaseView,
+    Member,
     Membership,
     MemoryLease,
     MemoryLeaseServer,
@@ -166,14 +167,16 @@ async def process_at(
         yield made
     finally:
         await made.membership.aclose()
-        await made.lease.aclose()
+
+
+async def members_of(membership: Membership) -> list[Member]:
+    return list((await membership.read_back()).members)
 
 
 ONE = Incarnation(1, 1)
 MEMBERSHIP_CALLS: dict[str, Callable[[Process], Awaitable[object]]] = {
     "grant_incarnation": lambda p: p.membership.grant_incarnation("a", ONE),
     "heartbeat": lambda p: p.membership.heartbeat({"a": ONE}, 1),
-    "members": lambda p: p.membership.members(),
     "expire": lambda p: p.membership.expire(1.0, 1),
     "remove": lambda p: p.membership.remove("a", ONE, 1),
     "set_quorum": lambda p: p.membership.set_quorum(2, 1),

@@ -15,13 +15,13 @@ from synchronizer_server.membership import MemoryLease, MemoryLeaseServer, Memor
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election
 from synchronizer_server.node.node import Node
-from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
 from tests.support.synchronizer.fake_learner import make_settings
+from tests.support.synchronizer.inline_runner import InlineRunner
 
 KEY = b"a key of sixteen bytes"
 UNUSED_ADDRESS = "127.0.0.1:9"

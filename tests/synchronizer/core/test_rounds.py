@@ -13,8 +13,8 @@ from synchronizer_server.core.rounds import (
     Round,
     RoundInput,
     RoundState,
-    diagram,
 )
+from tests.support.core.diagram import diagram
 from tests.support.core.script import ACTIONS, Script, answers, only, pulls, settings
 
 

@@ -39,7 +39,7 @@ Values = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 def scraped(shown: Metrics) -> Values:
     """What Prometheus would read, by name and labels."""
-    body, content_type = shown.exposition()
+    body, content_type = shown.collect()()
     assert content_type.startswith("text/plain")
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
@@ -131,7 +131,7 @@ def test_a_standby_exports_term_step_and_wait_reason():
 
 
 def test_run_and_process_metrics_are_exported_in_every_role():
-    body, _ = Metrics(Source(run_id="mine")).exposition()
+    body, _ = Metrics(Source(run_id="mine")).collect()()
     assert b'diloco_run_info{run_id="mine"} 1.0' in body
     assert b"process_resident_memory_bytes" in body
 

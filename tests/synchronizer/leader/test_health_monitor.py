@@ -56,7 +56,7 @@ async def rejoin(fleet, learner):
 
 def metrics_of(fleet):
     source = Source(status=lambda: status_message(fleet.engine, {}), engine=lambda: fleet.engine)
-    return Metrics(source).exposition()[0].decode()
+    return Metrics(source).collect()()[0].decode()
 
 
 async def test_diverged_learner_is_quarantined_through_a_restart_until_it_recovers():

@@ -15,10 +15,10 @@ from synchronizer_server.membership import (
     MemoryLease,
     MemoryLeaseServer,
     MemoryMembership,
-    Reachability,
 )
 from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
-from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, take
+from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, members_of, take
+from tests.support.synchronizer.lossy_link import LossyLink, Reachability
 
 pytestmark = pytest.mark.asyncio
 
@@ -27,7 +27,7 @@ async def test_one_heartbeat_restores_an_emptied_membership() -> None:
     membership = MemoryMembership()
     async with serving(membership=membership) as fleet:
         await fleet.seeded("a", "b")
-        before = {x.learner_id: x.incarnation for x in await membership.members()}
+        before = {x.learner_id: x.incarnation for x in await members_of(membership)}
         assert set(before) == {"a", "b"}
         membership.server.empty()
         await beat(fleet.engine, membership)
@@ -49,7 +49,7 @@ async def test_heartbeat_writes_the_quorum_set_by_an_operator() -> None:
 
 async def test_a_quorum_that_the_membership_missed_replaces_the_older_one_it_holds() -> None:
     """This includes the settings' own quorum, or the next leader would use the older value."""
-    membership = MemoryMembership()
+    membership = LossyLink(MemoryMembership())
     async with serving(membership=membership) as fleet:
         quorum = fleet.settings.quorum
 
@@ -71,7 +71,7 @@ async def test_before_the_seed_nothing_is_marked() -> None:
     async with serving(membership=membership) as fleet:
         await fleet.learner("a")
         await beat(fleet.engine, membership)
-        assert [x.learner_id for x in await membership.members()] == ["a"]
+        assert [x.learner_id for x in await members_of(membership)] == ["a"]
         assert not await membership.is_seeded()
 
 
@@ -86,7 +86,7 @@ async def test_silent_member_is_removed_and_logged(
         now += fleet.settings.heartbeat_timeout_s + 1.0
         with caplog.at_level(logging.INFO):
             await beat(fleet.engine, membership)
-        assert [x.learner_id for x in await membership.members()] == ["a"]
+        assert [x.learner_id for x in await members_of(membership)] == ["a"]
         assert re.search(r"gone \(1\.4\).*removed.*heartbeat", caplog.text)
 
 
@@ -101,13 +101,13 @@ async def test_deposed_leader_cannot_write_heartbeats() -> None:
         with pytest.raises(DilocoError) as caught:
             await beat(fleet.engine, membership)
         assert caught.value.reason is Reason.STALE_TERM
-        assert await membership.members() == []
+        assert await members_of(membership) == []
 
 
 async def test_membership_outage_and_recovery_are_each_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    membership, probe = MemoryMembership(), MemoryMembership()
+    membership, probe = MemoryMembership(), LossyLink(MemoryMembership())
     settings = make_settings(heartbeat_interval_s=0.01)
     async with serving(membership=membership, settings=settings) as fleet:
         await fleet.learner("a")

@@ -403,10 +403,3 @@ async def test_two_contenders_race_and_exactly_one_wins_each_term(
         assert await lease[winner].set_in_sync(claims[winner], ["a", "b"], revision=1)
         await lease[winner].release(claims[winner])
     assert set(winners) == {"a", "b"}
-
-
-async def test_closing_again_does_nothing(lease_store: LeaseStoreFixture) -> None:
-    lease = lease_store.lease()
-    await lease.read()
-    await lease.aclose()
-    await lease.aclose()

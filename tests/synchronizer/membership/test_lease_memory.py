@@ -10,9 +10,15 @@ from synchronizer_server.membership import (
     MemoryLease,
     MemoryLeaseServer,
     MemoryMembership,
-    Reachability,
 )
-from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, prolong, take
+from tests.support.synchronizer.lease_stores import (
+    InMemoryBackend,
+    claim_of,
+    members_of,
+    prolong,
+    take,
+)
+from tests.support.synchronizer.lossy_link import LossyLink, Reachability
 
 pytestmark = pytest.mark.asyncio
 BACKEND = InMemoryBackend()
@@ -33,7 +39,7 @@ async def test_a_lease_expires_by_the_servers_clock() -> None:
 
 async def test_a_cut_off_client_changes_nothing_and_others_continue() -> None:
     server = MemoryLeaseServer()
-    cut, other = MemoryLease(server), MemoryLease(server)
+    cut, other = LossyLink(MemoryLease(server)), MemoryLease(server)
     cut.link = Reachability.CUT
     for call in (
         cut.read,
@@ -53,7 +59,7 @@ async def test_a_cut_off_client_changes_nothing_and_others_continue() -> None:
 
 async def test_a_request_whose_answer_is_lost_still_takes_effect() -> None:
     server = MemoryLeaseServer()
-    mute, other = MemoryLease(server), MemoryLease(server)
+    mute, other = LossyLink(MemoryLease(server)), MemoryLease(server)
     mute.link = Reachability.MUTE
     with pytest.raises(DilocoError) as caught:
         await take(mute, claim_of(BACKEND, 1))
@@ -63,7 +69,7 @@ async def test_a_request_whose_answer_is_lost_still_takes_effect() -> None:
 
 async def test_synchronizers_on_one_server_share_members_term_and_data_loss() -> None:
     server = MemoryLeaseServer()
-    first, second = MemoryMembership(server=server), MemoryMembership(server=server)
+    first, second = LossyLink(MemoryMembership(server=server)), MemoryMembership(server=server)
     granted = await first.grant_incarnation("a", Incarnation(1, 1))
     await first.mark_seeded(1)
     assert [x.incarnation for x in (await second.read_back()).members] == [granted]
@@ -80,4 +86,4 @@ async def test_synchronizers_on_one_server_share_members_term_and_data_loss() ->
     roll = await second.read_back()
     assert (roll.members, roll.quorum, roll.seeded) == ((), None, False)
     await first.heartbeat({"a": Incarnation(1, 1)}, 1)
-    assert [x.learner_id for x in await second.members()] == ["a"]
+    assert [x.learner_id for x in await members_of(second)] == ["a"]

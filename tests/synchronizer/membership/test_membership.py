@@ -17,6 +17,7 @@ from tests.support.synchronizer.lease_stores import (
     LeaseStoreFixture,
     claim_of,
     lease_store_in,
+    members_of,
     prolong,
     take,
     until,
@@ -46,18 +47,18 @@ def membership(lease_store: LeaseStoreFixture) -> Membership:
 
 
 async def alive(membership: Membership) -> dict[str, Incarnation]:
-    return {member.learner_id: member.incarnation for member in await membership.members()}
+    return {member.learner_id: member.incarnation for member in await members_of(membership)}
 
 
 @pytest.mark.asyncio
 async def test_a_fresh_membership_knows_nothing(membership: Membership) -> None:
-    assert await membership.members() == []
+    assert await members_of(membership) == []
     assert await membership.expire(0.0, 1) == []
     assert await membership.read_back() == MembershipState(members=(), quorum=None, seeded=False)
     assert not await membership.is_seeded()
     assert not await membership.remove("a", Incarnation(1, 1), 1)
     await membership.heartbeat({}, 1)
-    assert await membership.members() == []
+    assert await members_of(membership) == []
 
 
 async def enter(membership: Membership, *incarnations: Incarnation, learner_id: str = "a") -> None:
@@ -187,14 +188,14 @@ async def test_the_heartbeat_of_a_fenced_incarnation_does_not_keep_the_learner_a
 
     async def aged() -> bool:
         await membership.heartbeat({"a": fenced}, 3)
-        (member,) = await membership.members()
+        (member,) = await members_of(membership)
         return member.age_s > 0.05
 
     await until(aged)
 
 
 async def are_silent(membership: Membership, *learner_ids: str) -> bool:
-    silent = [x.learner_id for x in await membership.members() if x.age_s > 0.02]
+    silent = [x.learner_id for x in await members_of(membership) if x.age_s > 0.02]
     return set(learner_ids) <= set(silent)
 
 
@@ -206,12 +207,12 @@ async def test_silent_members_expire_oldest_first_and_return_with_a_heartbeat(
     await until(lambda: are_silent(membership, "z"))
     await membership.heartbeat({"a": Incarnation(1, 2)}, 1)
     await until(lambda: are_silent(membership, "a", "z"))
-    assert [m.learner_id for m in await membership.members()] == ["z", "a"]
+    assert [m.learner_id for m in await members_of(membership)] == ["z", "a"]
     assert await membership.expire(3600.0, 1) == []
     gone = await membership.expire(0.02, 1)
     assert [(x.learner_id, x.incarnation) for x in gone] == [("z", ONE), ("a", Incarnation(1, 2))]
     assert gone[0].age_s > gone[1].age_s > 0.02
-    assert await membership.members() == []
+    assert await members_of(membership) == []
     assert await membership.expire(0.02, 1) == []
     await membership.heartbeat({"z": ONE}, 1)
     assert await alive(membership) == {"z": ONE}
@@ -222,7 +223,7 @@ async def test_silent_members_expire_oldest_first_and_return_with_a_heartbeat(
 async def test_a_member_with_a_recent_heartbeat_stays(membership: Membership) -> None:
     await membership.heartbeat({"a": ONE, "b": ONE}, 1)
     await until(lambda: are_silent(membership, "a", "b"))
-    (age_s,) = (x.age_s for x in await membership.members() if x.learner_id == "a")
+    (age_s,) = (x.age_s for x in await members_of(membership) if x.learner_id == "a")
     await membership.heartbeat({"b": ONE}, 1)
     assert [x.learner_id for x in await membership.expire(age_s, 1)] == ["a"]
     assert await alive(membership) == {"b": ONE}
@@ -393,7 +394,7 @@ async def test_memory_measures_age_by_the_clock_it_was_given() -> None:
     membership = MemoryMembership(clock=lambda: now)
     await membership.heartbeat({"a": ONE}, 1)
     now = 107.5
-    (member,) = await membership.members()
+    (member,) = await members_of(membership)
     assert member.age_s == 7.5
     assert await membership.expire(7.5, 1) == []
     assert await membership.expire(7.4, 1) == [member]

@@ -20,6 +20,7 @@ from tests.support.synchronizer.lease_stores import (
     LEASE_CALLS,
     ONE,
     Process,
+    members_of,
     process_at,
     prolong,
 )
@@ -60,7 +61,7 @@ async def test_two_synchronizers_of_one_run_see_the_same_and_other_runs_nothing(
         assert [m.incarnation for m in roll.members] == [granted]
         assert (roll.quorum, roll.seeded) == (4, True)
         assert (await second.lease.read()).holder == first.claim(1)
-        assert await other.membership.members() == []
+        assert await members_of(other.membership) == []
         assert not await other.membership.is_seeded()
         assert (await other.lease.read()).in_sync is None
     names = (
@@ -102,7 +103,7 @@ async def test_a_heartbeat_is_one_round_trip_whatever_the_batch(
             if news:
                 inside["hset"] = 5000
             assert spent == {"evalsha": 1, "info": 1, **inside}
-        assert len(await process.membership.members()) == 5001
+        assert len(await members_of(process.membership)) == 5001
 
 
 @pytest.mark.parametrize("call", LEASE_CALLS.values(), ids=LEASE_CALLS.keys())
@@ -138,7 +139,7 @@ async def test_scripts_are_loaded_again_when_redis_forgot_them(
         await process.membership.heartbeat({"a": ONE}, 1)
         client.script_flush()
         await process.membership.heartbeat({"b": ONE}, 1)
-        assert {m.learner_id for m in await process.membership.members()} == {"a", "b"}
+        assert {m.learner_id for m in await members_of(process.membership)} == {"a", "b"}
 
 
 @every_call
@@ -160,7 +161,7 @@ async def test_an_unknown_host_gives_one_clear_error(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
     async with process_at("no-such-host.invalid:6379") as process:
         with pytest.raises(DilocoError, match="no-such-host") as caught:
-            await process.membership.members()
+            await members_of(process.membership)
         assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
 
 
@@ -168,11 +169,11 @@ async def test_an_unknown_host_gives_one_clear_error(monkeypatch: pytest.MonkeyP
 async def test_a_wrong_password_is_reported_without_repeating_it(tmp_path: Path) -> None:
     with running_redis(tmp_path, password="right") as server:
         async with process_at(f"redis://:right@{server.address}") as process:
-            assert await process.membership.members() == []
+            assert await members_of(process.membership) == []
         for address in (f"redis://:wr0ng@{server.address}", server.address):
             async with process_at(address) as process:
                 with pytest.raises(DilocoError, match="password") as caught:
-                    await process.membership.members()
+                    await members_of(process.membership)
                 assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
                 assert "wr0ng" not in str(caught.value)
 
@@ -212,7 +213,7 @@ async def test_a_black_hole_gives_one_clear_error() -> None:
         port = listener.getsockname()[1]
         async with process_at(f"127.0.0.1:{port}", timeout_s=0.1) as process:
             with pytest.raises(DilocoError, match=r"0\.1 s|[Tt]imeout") as caught:
-                await asyncio.wait_for(process.membership.members(), timeout=20)
+                await asyncio.wait_for(members_of(process.membership), timeout=20)
             assert caught.value.reason is Reason.MEMBERSHIP_UNAVAILABLE
 
 

@@ -15,7 +15,14 @@ from redis.retry import Retry
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease, RedisMembership
-from tests.support.synchronizer.lease_stores import LONG_S, RedisBackend, claim_of, prolong, take
+from tests.support.synchronizer.lease_stores import (
+    LONG_S,
+    RedisBackend,
+    claim_of,
+    members_of,
+    prolong,
+    take,
+)
 from tests.support.synchronizer.redis_server import RedisServer, running_redis
 
 USERS = Path(__file__).resolve().parents[3] / "compose/redis/users.acl"
@@ -71,7 +78,7 @@ async def test_the_user_may_run_all_membership_and_lease_calls(
     assert (await membership.read_back()).quorum == 2
     assert await membership.expire(LONG_S, 1) == []
     assert await membership.remove("a", incarnation, 1)
-    assert [x.learner_id for x in await membership.members()] == ["b"]
+    assert [x.learner_id for x in await members_of(membership)] == ["b"]
     await lease.release(claim, forget=True)
     assert (await lease.read()).holder is None
     await client.aclose()

@@ -17,7 +17,15 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import RedisClient
 from synchronizer_server.membership.redis_connections import Connection
-from tests.support.synchronizer.lease_stores import CALLS, Process, process_at, prolong, take, until
+from tests.support.synchronizer.lease_stores import (
+    CALLS,
+    Process,
+    members_of,
+    process_at,
+    prolong,
+    take,
+    until,
+)
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
 
 pytestmark = pytest.mark.redis
@@ -217,7 +225,7 @@ async def test_a_redis_that_restarts_empty_is_refilled(tmp_path: Path) -> None:
             await take(process.lease, claim)
             await process.membership.heartbeat(batch, 4)
         with running_redis(tmp_path, port=port):
-            assert await process.membership.members() == []
+            assert await members_of(process.membership) == []
             await process.membership.heartbeat(batch, 4)
             view = await prolong(process.lease, claim, in_sync=("s",))
             assert (view.holder, view.term, view.in_sync) == (claim, 4, {"s"})

@@ -16,6 +16,7 @@ from tests.support.synchronizer.lease_stores import (
     LEASE_CALLS,
     ONE,
     Process,
+    members_of,
     process_at,
     prolong,
     take,
@@ -66,7 +67,7 @@ async def test_a_garbled_incarnation_is_refused(
 ) -> None:
     client.hset(PREFIX + "incarnations", "a", text)
     client.zadd(PREFIX + "heartbeats", {"a": 1})
-    await refused(process, "grant_incarnation", "heartbeat", "members", "expire", "read_back")
+    await refused(process, "grant_incarnation", "heartbeat", "expire", "read_back")
     assert not await process.membership.remove("a", ONE, 1)
     assert client.hget(PREFIX + "incarnations", "a") == text
 
@@ -83,7 +84,7 @@ async def test_garbled_settings_are_refused(
 
 USERS = {
     "incarnations": ("grant_incarnation", "heartbeat"),
-    "heartbeats": ("grant_incarnation", "members", "expire", "read_back"),
+    "heartbeats": ("grant_incarnation", "expire", "read_back"),
     "quorum": ("read_back",),
     "seeded": ("is_seeded", "read_back"),
     "term": (*FENCED, *LEASE_CALLS),
@@ -106,12 +107,12 @@ async def test_strange_members_are_refused(process: Process, client: redis_clien
     client.zadd(PREFIX + "heartbeats", {b"\xff\xfe": 1})
     client.hset(PREFIX + "incarnations", b"\xff\xfe", "1.1")
     with pytest.raises(DilocoError) as caught:
-        await process.membership.members()
+        await members_of(process.membership)
     assert caught.value.reason is Reason.MALFORMED
     client.delete(PREFIX + "heartbeats")
     client.zadd(PREFIX + "heartbeats", {"without incarnation": 1})
     with pytest.raises(DilocoError) as caught:
-        await process.membership.members()
+        await members_of(process.membership)
     assert caught.value.reason is Reason.MALFORMED
 
 
@@ -121,12 +122,12 @@ async def test_strange_times_are_refused_or_harmless(
 ) -> None:
     client.hset(PREFIX + "incarnations", "a", "1.1")
     client.zadd(PREFIX + "heartbeats", {"a": 2**60})  # a clock that went back
-    assert await process.membership.members() == [
+    assert await members_of(process.membership) == [
         Member(learner_id="a", incarnation=ONE, age_s=0.0)
     ]
     client.zadd(PREFIX + "heartbeats", {"a": float("-inf")})
     with pytest.raises(DilocoError) as caught:
-        await process.membership.members()
+        await members_of(process.membership)
     assert caught.value.reason is Reason.MALFORMED
 
 

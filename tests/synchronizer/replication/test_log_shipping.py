@@ -22,9 +22,9 @@ from synchronizer_server.replication.outbox import Outbox
 from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
-from synchronizer_server.runner import InlineRunner
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
 from tests.support.synchronizer.fake_learner import until
+from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
     LAYOUT,
     SETTINGS,

@@ -25,6 +25,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
     until,
 )
+from tests.support.synchronizer.lease_stores import members_of
 
 pytestmark = pytest.mark.asyncio
 
@@ -127,7 +128,7 @@ async def test_too_many_labels_do_not_fence_the_running_process() -> None:
         known = fleet.engine.core.state.roster.find("a")
         assert known is not None
         assert known.incarnation.number == learner.incarnation.number
-        (member,) = await fleet.membership.members()
+        (member,) = await members_of(fleet.membership)
         assert member.incarnation.number == 1
 
 

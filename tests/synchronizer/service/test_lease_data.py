@@ -22,6 +22,7 @@ from tests.support.synchronizer.fake_learner import (
     serving,
     until,
 )
+from tests.support.synchronizer.lease_stores import members_of
 
 pytestmark = pytest.mark.asyncio
 
@@ -122,7 +123,7 @@ async def test_claims_after_a_restart_are_kept_and_nothing_is_leased_before():
         other = FakeLearner(fleet, "b")
         error = await refusal(other.join(previous_incarnation=before, leases=[claim]))
         assert error.reason is Reason.LEASE_LOST
-        members = await fleet.membership.members()
+        members = await members_of(fleet.membership)
         assert [x.learner_id for x in members] == ["a"], "who is refused leaves nothing behind"
 
 

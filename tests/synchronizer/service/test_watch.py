@@ -176,7 +176,8 @@ async def test_observer_needs_no_incarnation_and_is_not_a_learner() -> None:
         await until(observer.follows)
         (learner,) = (await fleet.status()).learners
         assert learner.bytes_down == 0
-        assert fleet.engine.totals.bytes_observed > 0
+        sent = fleet.engine.totals.bytes_by_codec
+        assert sum(count for (leg, _), count in sent.items() if leg == "observer") > 0
         await observer.stop()
 
 

@@ -16,7 +16,6 @@ from synchronizer_server import cli
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.commits import layout_description
-from synchronizer_server.runner import InlineRunner
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.disk import DiskStore
@@ -28,6 +27,7 @@ from synchronizer_server.store.stored_settings import (
 )
 from synchronizer_server.tape.recording import TapeOptions, TapeSession
 from tests.support.synchronizer.fake_learner import layout_of
+from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.store_scenario import RUN, following, seed
 
 TRAINER = {"seed": 0, "batch_size": 6, "sequence_length": 128, "learning_rate": 0.1}
