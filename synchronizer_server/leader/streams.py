@@ -21,6 +21,9 @@ class ReportStream:
         learner_id: the learner.
         incarnation: the incarnation that opened the stream.
         support: the learner's abilities.
+
+    Attributes:
+        closed: whether the stream has stopped sending and receiving.
     """
 
     def __init__(self, learner_id: str, incarnation: Incarnation, support: ReporterSupport) -> None:
@@ -30,12 +33,7 @@ class ReportStream:
         self._queue: deque[pb.ReportResponse] = deque()
         self._changed = asyncio.Event()
         self._error: Exception | None = None
-        self._closed = False
-
-    @property
-    def closed(self) -> bool:
-        """Whether the stream has stopped sending and receiving."""
-        return self._closed
+        self.closed = False
 
     def send(self, message: pb.ReportResponse) -> bool:
         """Queues a message; does nothing on a closed stream.
@@ -45,7 +43,7 @@ class ReportStream:
         Returns:
             False if this call closed the stream because its queue was full.
         """
-        if self._closed:
+        if self.closed:
             return True
         if self._queue and self._queue[-1].HasField("schedule"):
             if message.HasField("schedule"):
@@ -64,8 +62,8 @@ class ReportStream:
 
     def close(self, error: Exception | None = None) -> None:
         """Ends the stream after the queued messages, with an error status if one is given."""
-        if not self._closed:
-            self._closed = True
+        if not self.closed:
+            self.closed = True
             self._error = error
             self._changed.set()
 
@@ -75,7 +73,7 @@ class ReportStream:
         Raises:
             Exception: the error that the stream was closed with.
         """
-        while self._queue or not self._closed:
+        while self._queue or not self.closed:
             if self._queue:
                 yield self._queue.popleft()
             else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -163,9 +162,5 @@ class PromotionHandler:
             global_step=global_step,
             in_sync=engine is not None or copy.was_in_sync,
             silent_seconds=None if engine is not None else copy.silent_s(),
-            tokens_merged=_sendable(tokens),
+            tokens_merged={name: min(number, MAX_COUNT) for name, number in tokens.items()},
         )
-
-
-def _sendable(tokens: Mapping[str, int]) -> dict[str, int]:
-    return {name: min(number, MAX_COUNT) for name, number in tokens.items()}

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim, claim_from
@@ -18,6 +18,7 @@ from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
+from synchronizer_server.replication.commit_barrier import CommitBarrier
 from synchronizer_server.replication.messages import (
     challenge_message,
     check_num_shards,
@@ -38,29 +39,13 @@ logger = logging.getLogger(__name__)
 MAX_STANDBYS: Final = 8
 
 
-class StandbyEvents(Protocol):
-    """Receives events from the standbys' streams. No method may block."""
-
-    def connected(self, standby_id: str) -> None:
-        """A standby's stream has opened, and the standby is catching up."""
-
-    def acked(self, standby_id: str, term: int, global_step: int) -> None:
-        """A standby has persisted a record, and with it everything before."""
-
-    def progressed(self, standby_id: str, received_bytes: int) -> None:
-        """A standby is still receiving or persisting a record."""
-
-    def lost(self, standby_id: str) -> None:
-        """A standby's stream has ended."""
-
-
 class ReplicationLeader:
     """Serves the standbys of one term.
 
     Args:
         claim: our claim of leadership, signed.
         settings: settings of the run.
-        events: receives the streams' events.
+        events: receives the streams' events, and never blocks.
         heard: records a claim that a standby relays; returns whether it is valid for this run.
         key: both sides of a stream prove that they hold it.
         runner: encodes tensors. It is separate from the store's, so that commits do not wait.
@@ -77,7 +62,7 @@ class ReplicationLeader:
         claim: Claim,
         settings: RunSettings,
         *,
-        events: StandbyEvents,
+        events: CommitBarrier,
         heard: Callable[[Claim], bool],
         key: bytes,
         runner: Runner,
@@ -154,7 +139,7 @@ class ReplicationLeader:
         """
         nonce = new_nonce()
         yield challenge_message(self._claim, nonce)
-        hello = await self._hello(requests)
+        hello = (await self._limits.opening("replicate", requests, "a replication stream")).hello
         handshake, support = self._authenticate(hello, nonce), StandbySupport.of(hello)
         outbox = self._open(hello, support)
         reader = asyncio.ensure_future(self._read(outbox, requests))
@@ -169,12 +154,6 @@ class ReplicationLeader:
             if self._outboxes.get(outbox.standby_id) is outbox:
                 del self._outboxes[outbox.standby_id], self.protocols[outbox.standby_id]
                 self._events.lost(outbox.standby_id)
-
-    async def _hello(self, requests: AsyncIterator[pb.ReplicateRequest]) -> pb.ReplicateHello:
-        first = await self._limits.first("replicate", requests)
-        if first is None or first.WhichOneof("kind") != "hello":
-            raise malformed("a replication stream does not begin with a hello")
-        return first.hello
 
     def _authenticate(self, hello: pb.ReplicateHello, nonce: bytes) -> Handshake:
         """Verifies that the standby holds the run's key, before any state is kept for it."""

@@ -10,13 +10,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from google.protobuf.message import Message
+
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Options
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
+from decoupled_diloco.rpc.wire import malformed
 from synchronizer_server.rpc.refusals import Refusals
 
 T = TypeVar("T")
 K = TypeVar("K")
+M = TypeVar("M", bound=Message)
 
 MAX_SILENT: Final = 64
 """Base limit on streams that have not sent their first message."""
@@ -149,6 +153,13 @@ class StreamLimits:
             )
         self._refusals.refused(kind.capitalize(), error, "an unidentified peer")
         raise error
+
+    async def opening(self, kind: str, requests: AsyncIterator[M], name: str) -> M:
+        """Like `first`, but raises MALFORMED unless the stream ``name`` begins with a hello."""
+        first = await self.first(kind, requests)
+        if first is None or first.WhichOneof("kind") != "hello":
+            raise malformed(f"{name} does not begin with a hello")
+        return first
 
     def _are_too_many(self) -> bool:
         num_silent = len(self._silent)

@@ -25,10 +25,7 @@ async def recover(
         DilocoError: as `require_current`; MALFORMED; NO_DONOR, RECOVERY_VOID or NO_PROGRESS if the
             recovery fails.
     """
-    first = await engine.limits.first("recover", requests)
-    if first is None or first.WhichOneof("kind") != "hello":
-        raise malformed("a recovery does not begin with a hello")
-    hello = first.hello
+    hello = (await engine.limits.opening("recover", requests, "a recovery")).hello
     check_id(hello.learner_id, "learner_id")
     require_current(engine, hello.learner_id, incarnation_from(hello.incarnation))
     if len(hello.clock.known_global_steps) > MAX_FRAGMENTS:

@@ -26,7 +26,7 @@ async def report(
     Raises:
         DilocoError: FENCED, UNKNOWN_LEARNER or MALFORMED.
     """
-    hello = await _hello(engine, requests)
+    hello = (await engine.limits.opening("report", requests, "a report stream")).hello
     incarnation = incarnation_from(hello.incarnation)
     require_current(engine, hello.learner_id, incarnation)
     with engine.limits.hold("report", hello.learner_id):
@@ -41,13 +41,6 @@ async def report(
         finally:
             reader.cancel()
             engine.stream_ended(stream)
-
-
-async def _hello(engine: Engine, requests: AsyncIterator[pb.ReportRequest]) -> pb.ReportHello:
-    first = await engine.limits.first("report", requests)
-    if first is None or first.WhichOneof("kind") != "hello":
-        raise malformed("a report stream does not begin with a hello")
-    return first.hello
 
 
 async def _read(

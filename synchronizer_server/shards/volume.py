@@ -16,8 +16,8 @@ from synchronizer_server.store.files import (
     make_directory,
     storage_errors,
     sync_all,
-    sync_path,
     write_atomic,
+    write_durably,
 )
 from synchronizer_server.store.paths import listing
 
@@ -74,8 +74,7 @@ class DiskVolume:
     def write(self, name: str, parts: Sequence[Payload]) -> None:
         """See `Volume`."""
         self._lock.check(self._path / "lock")
-        write_atomic(self._path / name, *parts, sync=True)
-        sync_path(self._path)
+        write_durably(self._path / name, *parts)
 
     def write_unsynced(self, name: str, parts: Sequence[Payload]) -> None:
         """See `Volume`."""

@@ -15,7 +15,7 @@ from decoupled_diloco.storage.run_identity import UID_KEY
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
-from synchronizer_server.store.logs import Cut
+from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.manifest import Manifest
 
 RunDescription = dict[str, object]
@@ -38,6 +38,8 @@ class RoundStore(Protocol):
     If the first record comes with `ShardedState`s, the store keeps only records, and returns such
     stand-ins for the fragments.
     """
+
+    _logs: Logs
 
     def read_run(self) -> RunDescription | None:
         """Returns the description kept by ``open_run``, or None.
@@ -140,6 +142,7 @@ class RoundStore(Protocol):
 
     def cut(self) -> Cut:
         """Returns the newest record, whose files stay readable while the result lives."""
+        return self._logs.cut()
 
     def state_at(self, fragment: int, version: Version) -> FragmentState:
         """Rebuilds a recent version of a fragment from its files. May be called at any time.
@@ -148,6 +151,7 @@ class RoundStore(Protocol):
             DilocoError: ``STALE_BASE`` if the version is not retained; ``STORE_LOST``,
                 ``STORE_CORRUPT`` or ``STORAGE_FAILED``.
         """
+        return self._logs.state_at(fragment, version)
 
     def flush(self) -> None:
         """Syncs the newest record and its files, if the durability is ``standby``.

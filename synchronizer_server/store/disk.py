@@ -48,11 +48,11 @@ from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.urls import Url
-from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
     NO_ENTRIES,
     Entries,
+    RoundStore,
     RunDescription,
     check_begin,
     check_commit,
@@ -69,7 +69,7 @@ from synchronizer_server.store.files import (
     storage_errors,
     sync_all,
     sync_path,
-    write_atomic,
+    write_durably,
 )
 from synchronizer_server.store.lineage import load_lineage, newest_num_shards, newest_of
 from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
@@ -94,13 +94,12 @@ _FALLBACK_RECORDS: Final = MAX_UNSYNCED_ROUNDS + 2
 """The last synced record of a store with shards, those after it, and one that is being synced."""
 
 
-class DiskStore:
+class DiskStore(RoundStore):
     """A ``RoundStore`` in a directory.
 
     Args:
         path: directory of the store, created when missing.
         run_id: the run; a store of another run is refused.
-        group: group of fragments.
         durability: ``disk``, ``standby`` or ``async``, see the module.
         keep_rounds: round records to keep in each term, at least 1.
         keep_terms: newest terms whose records are kept, at least 1. Those of earlier terms are
@@ -122,7 +121,6 @@ class DiskStore:
         path: str | Path,
         run_id: str,
         *,
-        group: int = 0,
         durability: Durability = "disk",
         keep_rounds: int = 4,
         keep_terms: int = 3,
@@ -137,22 +135,16 @@ class DiskStore:
         assert keep_terms >= 1, "keep_terms is at least 1"
         self._root = Path(path)
         self._run_id = run_id
-        self._group = group
         self._durability: Durability = durability
         self._keep_rounds = keep_rounds
         self._keep_terms = keep_terms
-        self._paths = StorePaths(self._root, group, snapshots)
+        self._paths = StorePaths(self._root, 0, snapshots)
         self._snapshots = DiskSnapshots(self._paths, origin)
         self._num_retained = num_retained
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="checkpoints")
         self._background = background or self._thread.submit
         self._files = DiskFiles(self._paths)
-        self._logs = Logs(
-            self._files,
-            self._background,
-            checkpoint_every,
-            num_retained,
-        )
+        self._logs = Logs(self._files, self._background, checkpoint_every, num_retained)
         self._loaded = False
         self._term: int | None = None
         self._kept: list[Envelope] = []  # on disk, oldest first; the last one is complete
@@ -187,8 +179,7 @@ class DiskStore:
             if not steps:
                 self._discard([self._paths.buffers])  # of a model that was never seeded
             path = self._paths.run
-            write_atomic(path, encode_run(self._run_id, description), sync=True)
-            sync_path(self._root)
+            write_durably(path, encode_run(self._run_id, description))
             kept = self.read_run()
             assert kept is not None, "it was written this instant"
         return kept
@@ -214,9 +205,7 @@ class DiskStore:
         self._gone_back, self._restored_buffers, self._stored = False, None, None
         self._logs.start(None)
         self.read_run()  # reports another run's store, or a missing description, first
-        self._kept, fragments = load_lineage(
-            self._paths, self._run_id, self._group, in_memory=in_memory
-        )
+        self._kept, fragments = load_lineage(self._paths, self._run_id, in_memory=in_memory)
         self._loaded = True
         self._unsynced = set()
         if (tip := self._tip) is None:
@@ -227,14 +216,6 @@ class DiskStore:
         if not tip.forced:  # an earlier process may have left it unsynced
             self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
-
-    def cut(self) -> Cut:
-        """See ``RoundStore.cut``."""
-        return self._logs.cut()
-
-    def state_at(self, fragment: int, version: Version) -> FragmentState:
-        """See ``RoundStore.state_at``."""
-        return self._logs.state_at(fragment, version)
 
     @property
     def _tip(self) -> Envelope | None:
@@ -300,10 +281,10 @@ class DiskStore:
         if tip is None:
             assert self.read_run() is not None, "open_run comes before the first record"
         changed = check_install(record, fragments, tip=tip, highest_term=self.highest_term())
-        if (record.run_id, record.group) != (self._run_id, self._group):
+        if (record.run_id, record.group) != (self._run_id, 0):
             raise DilocoError(
                 Reason.RUN_MISMATCH,
-                f"{self._root} holds run {self._run_id!r}, group {self._group}, and cannot store a "
+                f"{self._root} holds run {self._run_id!r}, group 0, and cannot store a "
                 f"round of run {record.run_id!r}, group {record.group}",
                 path=self._root,
             )
@@ -383,7 +364,7 @@ class DiskStore:
     def num_shards(self) -> int | None:
         """Returns the number of shards that the newest record names; None without one."""
         self.read_run()
-        return newest_num_shards(self._paths, self._run_id, self._group)
+        return newest_num_shards(self._paths, self._run_id)
 
     def move_to_shards(self, record: RoundRecord, num_shards: int) -> None:
         """Replaces the newest record by one whose fragments shards hold, and removes their files.
@@ -408,8 +389,7 @@ class DiskStore:
 
     def _replace_tip(self, envelope: Envelope) -> None:
         path = self._record_path(envelope.record)
-        write_atomic(path, encode_record(envelope), sync=True)
-        sync_path(path.parent)
+        write_durably(path, encode_record(envelope))
         self._kept, self._unsynced = [envelope], set()
         self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
         self._sweep({path, *self._fragment_paths(envelope)}, keeps_terms=True)
@@ -436,8 +416,7 @@ class DiskStore:
     def _point_to_snapshot(self, term: int, restored: Envelope) -> None:
         name = SnapshotName(restored.record.term, restored.record.global_step)
         pointer = self._snapshots.ranges(name, restored.num_shards).encode()
-        write_atomic(self._paths.term(term) / RESTORING_FILE, pointer, sync=True)
-        sync_path(self._paths.term(term))
+        write_durably(self._paths.term(term) / RESTORING_FILE, pointer)
 
     # -- rounds that shards have not synced -------------------------------------------------------
 
@@ -467,8 +446,7 @@ class DiskStore:
     def keep_buffers(self, buffers: BufferSet) -> None:
         """See ``RoundStore.keep_buffers``."""
         self._check_there()
-        write_atomic(self._paths.buffers, *buffers.file_parts(), sync=True)
-        sync_path(self._paths.directory)
+        write_durably(self._paths.buffers, *buffers.file_parts())
 
     def _restore_buffers(self) -> None:
         """Replaces the buffers by those of the snapshot that the new term began on."""
@@ -506,7 +484,7 @@ class DiskStore:
     ) -> tuple[RoundRecord, Mapping[int, FragmentState]]:
         """See ``RoundStore.restore_snapshot``."""
         self.read_run()
-        envelope, fragments = self._snapshots.read(name, self._run_id, self._group)
+        envelope, fragments = self._snapshots.read(name, self._run_id)
         buffers = _read_buffers(self._snapshots.buffers_path(name))
         try:
             self.check()

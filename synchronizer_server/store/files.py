@@ -15,12 +15,12 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.files import NO_ROOM, fsync_path
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 _DIRECT_BUFFER_BYTES: Final = 1 << 22
 _SLICE_BYTES: Final = 1 << 20
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 Pause = Callable[[float], None]
 """Called between the slices of a write, with the seconds that the last one took."""
@@ -42,7 +42,7 @@ def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
         yield
     except OSError as error:
         why = error.strerror or str(error)
-        if error.errno in _NO_ROOM:
+        if error.errno in NO_ROOM:
             needed = f" for {num_bytes} bytes" if num_bytes else ""
             raise DilocoError(
                 Reason.DISK_FULL,
@@ -64,13 +64,19 @@ def write_atomic(
     """Writes a whole file under a temporary name, then renames it.
 
     With ``sync`` the contents are on the disk before the name is; the name is durable after
-    ``sync_directory``. When writing fails the temporary file is removed. With ``pause``, a file
-    that bypasses the page cache is written in small slices.
+    `sync_path` of its directory. When writing fails the temporary file is removed. With ``pause``,
+    a file that bypasses the page cache is written in small slices.
 
     Raises:
         DilocoError: as ``storage_errors``.
     """
     write_blocks(path, parts, sync=sync, num_bytes=sum(map(len, parts)), pause=pause)
+
+
+def write_durably(path: Path, *parts: bytes | memoryview) -> None:
+    """Like `write_atomic`, and the file then survives a power cut."""
+    write_atomic(path, *parts, sync=True)
+    sync_path(path.parent)
 
 
 def write_blocks(
@@ -229,11 +235,7 @@ def sync_path(path: Path) -> None:
         DilocoError: as ``storage_errors``.
     """
     with storage_errors(path):
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        fsync_path(path)
 
 
 def sync_all(paths: set[Path]) -> None:

@@ -12,7 +12,11 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.counts import MAX_COUNT
-from synchronizer_server.store.files import make_directory, read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.files import (
+    make_directory,
+    read_if_exists,
+    write_durably,
+)
 from synchronizer_server.store.paths import StorePaths
 
 _ID: Final = re.compile(r"[0-9a-f]{16}")
@@ -114,8 +118,7 @@ class StoreIdentity:
             fields["word_term"] = flags.forced_term
         if flags.unsynced_in_boot:
             fields["unsynced_in_boot"] = flags.unsynced_in_boot
-        write_atomic(self._path, json.dumps(fields).encode(), sync=True)
-        sync_path(self._path.parent)
+        write_durably(self._path, json.dumps(fields).encode())
 
     def _read(self, data: bytes) -> tuple[str, Flags]:
         try:

@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 
 def load_lineage(
-    paths: StorePaths, run_id: str, group: int, *, in_memory: bool = True
+    paths: StorePaths, run_id: str, *, in_memory: bool = True
 ) -> tuple[list[Envelope], Mapping[int, FragmentState]]:
     """Reads the lineage of the highest term that has a record.
 
@@ -32,7 +32,7 @@ def load_lineage(
         DilocoError: ``STORE_CORRUPT`` or ``STORE_LOST`` when a record that was complete once is
             not any more; ``STORE_TOO_NEW``; ``STORAGE_FAILED``.
     """
-    files, decode = paths.records(), partial(_decode, run_id, group)
+    files, decode = paths.records(), partial(_decode, run_id)
     if not files:
         _refuse_rounds_without_record(paths)
         return [], {}
@@ -83,9 +83,9 @@ def _remedy(paths: StorePaths, newest: Path, previous: Envelope | None, damaged:
     )
 
 
-def _decode(run_id: str, group: int, data: bytes) -> Envelope:
+def _decode(run_id: str, data: bytes) -> Envelope:
     envelope = decode_record(data)
-    if (envelope.record.run_id, envelope.record.group) != (run_id, group):
+    if (envelope.record.run_id, envelope.record.group) != (run_id, 0):
         raise corrupt("it belongs to another run or group")
     return envelope
 
@@ -124,10 +124,10 @@ class StoredFragments(Mapping[int, FragmentState]):
         return self
 
 
-def newest_num_shards(paths: StorePaths, run_id: str, group: int) -> int | None:
+def newest_num_shards(paths: StorePaths, run_id: str) -> int | None:
     """Returns the number of shards that the newest readable record names; None without one."""
     with storage_errors(paths.directory):
-        found = readable(reversed(paths.records()), partial(_decode, run_id, group))
+        found = readable(reversed(paths.records()), partial(_decode, run_id))
         return next((envelope.num_shards for envelope in found), None)
 
 

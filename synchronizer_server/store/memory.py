@@ -9,14 +9,13 @@ from collections.abc import Mapping, Sequence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
     NO_ENTRIES,
     Entries,
+    RoundStore,
     RunDescription,
     check_begin,
     check_commit,
@@ -55,7 +54,7 @@ class MemoryFiles:
         self.contents[file] = b"".join(parts)
 
 
-class MemoryStore:
+class MemoryStore(RoundStore):
     """A ``RoundStore`` that lives as long as the object: keep it across a simulated restart.
 
     Args:
@@ -112,14 +111,6 @@ class MemoryStore:
         self._logs.start(self._newest.record, self._newest.logs, self._newest.num_shards)
         return _loaded(self._newest)
 
-    def cut(self) -> Cut:
-        """See ``RoundStore.cut``."""
-        return self._logs.cut()
-
-    def state_at(self, fragment: int, version: Version) -> FragmentState:
-        """See ``RoundStore.state_at``."""
-        return self._logs.state_at(fragment, version)
-
     def begin_term(self, term: int, record: RoundRecord | None = None) -> None:
         """See ``RoundStore.begin_term``."""
         tip = self._tip if self._restored is None else self._pinned[self._restored][0].record
@@ -134,9 +125,6 @@ class MemoryStore:
         self._highest_term = max(self._highest_term, term)
         if record is not None:
             self.commit(record, {})
-
-    def write_ahead(self, fragment: int, entry: LogEntry) -> None:
-        """See ``RoundStore.write_ahead``; there is no time to save."""
 
     def commit(
         self,
@@ -183,9 +171,6 @@ class MemoryStore:
         self._logs.created.clear()
         for file in self._files.contents.keys() - self._logs.needed():
             del self._files.contents[file]
-
-    def flush(self) -> None:
-        """See ``RoundStore.flush``."""
 
     def read_buffers(self) -> BufferSet | None:
         """See ``RoundStore.read_buffers``."""

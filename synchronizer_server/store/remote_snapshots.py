@@ -24,11 +24,11 @@ from decoupled_diloco.storage.snapshots import (
     names_among,
 )
 from decoupled_diloco.values.urls import Url
-from synchronizer_server.store.envelope import decode_manifest, encode_manifest
+from synchronizer_server.store.envelope import encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import listing
-from synchronizer_server.store.snapshots import check_ranges_written, retained
+from synchronizer_server.store.snapshots import check_ranges_written, manifest_in, retained
 
 logger = logging.getLogger(__name__)
 
@@ -40,12 +40,7 @@ class RemoteSnapshots:
     """The snapshots under one URL, which the synchronizers and learners of a run share."""
 
     def __init__(self, url: Url) -> None:
-        self._url = url
-
-    @property
-    def url(self) -> Url:
-        """The folder of the snapshots."""
-        return self._url
+        self.url = url
 
     def complete(self, run_id: str | None = None, owner: Path | None = None) -> list[Manifest]:
         """Returns the complete snapshots, oldest first.
@@ -62,12 +57,12 @@ class RemoteSnapshots:
             if run_id not in (None, manifest.run_id):
                 raise UsageError(
                     Reason.RUN_MISMATCH,
-                    f"{self._url} holds snapshots of run {manifest.run_id!r}, not {run_id!r}; give "
+                    f"{self.url} holds snapshots of run {manifest.run_id!r}, not {run_id!r}; give "
                     "each run a folder of its own",
-                    path=self._url,
+                    path=self.url,
                 )
             if owner is not None:
-                check_own(self._url / str(manifest.name), uid_at(owner))
+                check_own(self.url / str(manifest.name), uid_at(owner))
         return found
 
     def check(self, run_id: str, owner: Path | None = None) -> None:
@@ -79,7 +74,7 @@ class RemoteSnapshots:
         except DilocoError as error:
             logger.warning("snapshots will fail until this is fixed: %s", error.message)
         else:
-            objects.check_writable(self._url)
+            objects.check_writable(self.url)
 
     def claim(self, name: SnapshotName, run_id: str, staging: Path) -> list[SnapshotName]:
         """Prepares the folder of a pinned snapshot for writing, and returns the other snapshots.
@@ -88,7 +83,7 @@ class RemoteSnapshots:
             UsageError: RUN_MISMATCH if the URL belongs to another run.
         """
         others = [x.name for x in self.complete(run_id, staging / str(name)) if x.name != name]
-        objects.remove([self._url / str(name) / MANIFEST])  # A store's backup may repeat a name.
+        objects.remove([self.url / str(name) / MANIFEST])  # A store's backup may repeat a name.
         return others
 
     def upload(self, manifest: Manifest, staging: Path, keep: int, stop: threading.Event) -> None:
@@ -101,7 +96,7 @@ class RemoteSnapshots:
             stop: set to abandon the upload, which then raises SNAPSHOT_FAILED.
         """
         name = manifest.name
-        source, folder = staging / str(name), self._url / str(name)
+        source, folder = staging / str(name), self.url / str(name)
         others = self.claim(name, manifest.run_id, staging)
         with storage_errors(source):
             sizes = {path.name: path.stat().st_size for path in listing(source)}
@@ -123,41 +118,33 @@ class RemoteSnapshots:
 
     def drop(self, name: SnapshotName) -> None:
         """Removes a snapshot, its manifest first."""
-        folder = self._url / str(name)
+        folder = self.url / str(name)
         file_names = sorted(objects.sizes(folder), key=lambda x: x != MANIFEST)
         objects.remove(folder / x for x in file_names)
         objects.remove_if_empty(folder)
 
     def drop_incomplete(self, name: SnapshotName) -> None:
         """Removes what a failed snapshot left. A complete one of that name may be another run's."""
-        if not objects.exists(self._url / str(name) / MANIFEST):
+        if not objects.exists(self.url / str(name) / MANIFEST):
             self.drop(name)
 
     def download(self, name: SnapshotName, snapshots: Path) -> None:
         """Copies a snapshot, without the files of learners and shards, into a local folder."""
         make_directory(target := snapshots / str(name))
         with storage_errors(target):
-            download_cut(self._url / str(name), target, with_ranges=False)
+            download_cut(self.url / str(name), target, with_ranges=False)
 
     def mark_unused(self, name: SnapshotName) -> None:
         """Lets the learners resume from their checkpoints in a snapshot once more."""
-        folder = self._url / str(name)
+        folder = self.url / str(name)
         objects.remove(folder / x for x in objects.sizes(folder) if x.endswith(USED_SUFFIX))
 
     def _names(self) -> list[SnapshotName]:
-        return names_among(objects.folders(self._url))
+        return names_among(objects.folders(self.url))
 
     def _manifest(self, name: SnapshotName) -> Manifest | None:
-        url = self._url / str(name) / MANIFEST
-        if not objects.exists(url):
-            return None
-        data = objects.read(url)
-        try:
-            manifest = decode_manifest(data)
-        except DilocoError as error:
-            logger.warning("snapshot %s cannot be used: %s", name, error.message)
-            return None
-        return manifest if manifest.name == name else None
+        url = self.url / str(name) / MANIFEST
+        return manifest_in(name, objects.read(url) if objects.exists(url) else None)
 
 
 def _until(stop: threading.Event, path: Path) -> Iterator[bytes]:

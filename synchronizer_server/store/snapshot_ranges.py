@@ -32,7 +32,11 @@ from decoupled_diloco.storage.store_format import (
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.store.envelope import Envelope, decode_run
-from synchronizer_server.store.files import read_if_exists, storage_errors, sync_path, write_atomic
+from synchronizer_server.store.files import (
+    read_if_exists,
+    storage_errors,
+    write_durably,
+)
 
 _TOKEN: Final = re.compile(r"[0-9a-f]{16}")
 
@@ -94,8 +98,7 @@ class SnapshotRanges:
         if isinstance(path := self.folder / name, Url):
             objects.write(path, parts)
         else:
-            write_atomic(path, *parts, sync=True)
-            sync_path(path.parent)
+            write_durably(path, *parts)
 
     def read(self, layout: Layout, fragment: int, version: Version, wanted: Range) -> FragmentState:
         """Returns the state of any range of a fragment, from the files that overlap it.

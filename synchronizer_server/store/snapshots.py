@@ -44,8 +44,8 @@ from synchronizer_server.store.files import (
     read_if_exists,
     storage_errors,
     sync_path,
-    write_atomic,
     write_blocks,
+    write_durably,
 )
 from synchronizer_server.store.lineage import StoredFragments
 from synchronizer_server.store.manifest import Manifest
@@ -100,8 +100,7 @@ class DiskSnapshots:
         # With the run's description, a snapshot can be exported without its store.
         _link(self._paths.run, directory / RUN_FILE)
         record = encode_record(envelope, is_snapshot=True)
-        write_atomic(directory / record_name(name.global_step), record, sync=True)
-        sync_path(directory)
+        write_durably(directory / record_name(name.global_step), record)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
         """Writes the manifest, then tries to remove the snapshots that are no longer kept.
@@ -112,8 +111,7 @@ class DiskSnapshots:
         self.check_owner()
         directory = self._directory(manifest.name)
         check_ranges_written(directory, directory)
-        write_atomic(directory / MANIFEST, encode_manifest(manifest), sync=True)
-        sync_path(directory)
+        write_durably(directory / MANIFEST, encode_manifest(manifest))
         complete = [found.name for found in self.complete()]
         kept = retained(complete, keep, directory)
         self._remove_all(name for name in self._names() if name not in kept)
@@ -148,23 +146,13 @@ class DiskSnapshots:
         Raises:
             DilocoError: ``STORAGE_FAILED``.
         """
-        found = []
-        for name in self._names():
-            data = read_if_exists(self._directory(name) / MANIFEST)
-            if data is None:
-                continue
-            try:
-                manifest = decode_manifest(data)
-            except DilocoError as error:
-                logger.warning("snapshot %s cannot be used: %s", name, error.message)
-                continue
-            if manifest.name == name:
-                found.append(manifest)
-        return found
+        found = (
+            manifest_in(name, read_if_exists(self._directory(name) / MANIFEST))
+            for name in self._names()
+        )
+        return [manifest for manifest in found if manifest is not None]
 
-    def read(
-        self, name: SnapshotName, run_id: str, group: int
-    ) -> tuple[Envelope, Mapping[int, FragmentState]]:
+    def read(self, name: SnapshotName, run_id: str) -> tuple[Envelope, Mapping[int, FragmentState]]:
         """Reads the cut of a complete snapshot, every byte checked.
 
         Raises:
@@ -181,7 +169,7 @@ class DiskSnapshots:
         try:
             envelope = decode_record(read_if_exists(path) or b"")
             record = envelope.record
-            if (record.run_id, record.group) != (run_id, group):
+            if (record.run_id, record.group) != (run_id, 0):
                 raise DilocoError(Reason.STORE_CORRUPT, f"{path} belongs to another run or group")
             if (record.term, record.global_step) != (name.term, name.global_step):
                 raise DilocoError(
@@ -241,6 +229,16 @@ class DiskSnapshots:
                 self.drop(name)
             except DilocoError as error:
                 logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
+
+
+def manifest_in(name: SnapshotName, data: bytes | None) -> Manifest | None:
+    """Decodes a snapshot's manifest; None if it is missing, another's, or damaged and logged."""
+    try:
+        manifest = None if data is None else decode_manifest(data)
+    except DilocoError as error:
+        logger.warning("snapshot %s cannot be used: %s", name, error.message)
+        return None
+    return manifest if manifest and manifest.name == name else None
 
 
 def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[SnapshotName]:

@@ -11,6 +11,7 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.storage.files import fsync_path
 from synchronizer_server.tape.frames import PREAMBLE, SUFFIX, Framer
 
 logger = logging.getLogger(__name__)
@@ -117,8 +118,9 @@ class TapeWriter:
             return
         os.fdatasync(self._file)
         if not self._was_synced:
-            _sync_names(self._folder)
-            _sync_names(self._folder.parent)
+            for folder in (self._folder, self._folder.parent):
+                with contextlib.suppress(OSError):  # not every file system syncs a folder
+                    fsync_path(folder)
         self._is_dirty, self._was_synced = False, True
         if not os.fstat(self._file).st_nlink:  # the file was deleted
             self.close()
@@ -151,13 +153,3 @@ class TapeWriter:
                 )
                 path.unlink()
                 excess -= size
-
-
-def _sync_names(folder: Path) -> None:
-    """Syncs a folder's entries to disk, if its file system supports that."""
-    with contextlib.suppress(OSError):
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)

@@ -12,12 +12,17 @@ from hypothesis import strategies as st
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Sum, Term, Units, backend, bytes_of, reference, use_threads
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
-from decoupled_diloco.values.versions import SLAB, copy_digest
+from decoupled_diloco.values.versions import SLAB, copy_digest, digest_of_slabs
 from tests.support.kernels import native, randn
 
 SIZES = [1, 1000, SLAB - 1001, 5, SLAB + 300, 77]
 """The third unit ends with a slab, and the fifth crosses into another."""
 LENGTH = sum(SIZES)
+
+
+def dense_with_digest(total: Sum):
+    vector = np.empty(len(total), np.float32)
+    return vector, digest_of_slabs([total.write_to(vector)])
 
 
 def everything(name: str) -> list[bytes]:
@@ -36,7 +41,7 @@ def everything(name: str) -> list[bytes]:
     )
     assert is_taken
     arrays = Sum(second, units=units).norms(), total.norms(), residual, *state.named().values()
-    arrays += total.dense_with_digest()
+    arrays += dense_with_digest(total)
     return [bytes(x) for x in (payload, update, state.digest(), *arrays)]
 
 
@@ -59,7 +64,7 @@ def test_a_sum_is_evaluated_in_fp32_from_left_to_right_with_a_factor_per_unit():
     spread = np.repeat(factors.astype(np.float32), SIZES)
     total = Sum(a, Term(b, factors), Term(c, -0.3), units=Units(SIZES), scale=1.7)
     expected = (a + spread * b + np.float32(-0.3) * c) * np.float32(1.7)
-    vector, digest = total.dense_with_digest()
+    vector, digest = dense_with_digest(total)
     assert vector.tobytes() == total.dense().tobytes() == expected.tobytes()
     assert digest == copy_digest(bytes_of(expected))
     parts = np.split(expected.astype(np.float64), np.cumsum(SIZES)[:-1])

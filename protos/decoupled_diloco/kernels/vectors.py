@@ -19,7 +19,7 @@ from decoupled_diloco import memory
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
 from decoupled_diloco.kernels.formats import Buffers, Digests, Floats, Format, Kind
-from decoupled_diloco.values.versions import SLAB, digest_of_slabs
+from decoupled_diloco.values.versions import SLAB
 
 if sys.byteorder != "little":
     raise DilocoError(
@@ -154,11 +154,6 @@ class Sum:
         result = memory.empty(len(self), np.float32)
         self._evaluate(_buffers_of(result))
         return result
-
-    def dense_with_digest(self) -> tuple[Floats, bytes]:
-        """Returns `dense` and its `copy_digest`, which is computed in the same pass."""
-        result = memory.empty(len(self), np.float32)
-        return result, digest_of_slabs([self.write_to(result)])
 
     def write_to(self, out: Floats) -> bytes:
         """Writes it to fp32 [n], and returns the digests of the slabs, one after the other."""
