@@ -242,7 +242,8 @@ def _reader(
         if cert is not None:
             pair = KeyPair(left.pop(0), left.pop(0))
             certificate = check_pair(pair, f"tls_cert {cert}", f"tls_key {key}")
-            _log_certificate(certificate)
+            until = f"{certificate.not_after:%Y-%m-%d %H:%M}"
+            logger.info("certificate of %s, valid until %s UTC", certificate.owner, until)
             validities[Subject.OWN] = Validity.of(certificate.parsed)
         authorities = left.pop(0) if ca is not None else None
         if authorities is not None:
@@ -253,15 +254,6 @@ def _reader(
         )
 
     return make
-
-
-def _log_certificate(certificate: Certificate) -> None:
-    """Logs this process's identity and the expiry of its certificate."""
-    logger.info(
-        "certificate of %s, valid until %s UTC",
-        certificate.owner,
-        f"{certificate.not_after:%Y-%m-%d %H:%M}",
-    )
 
 
 def _check(
