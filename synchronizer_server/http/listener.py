@@ -148,7 +148,8 @@ class _Connection(web.RequestHandler):
     """Serves one connection, and reports when it closes."""
 
     def __init__(self, server: web.Server, on_closed: Callable[[web.RequestHandler], None]) -> None:
-        super().__init__(server, loop=asyncio.get_running_loop(), access_log=None, logger=_SILENT)
+        loop = asyncio.get_running_loop()
+        super().__init__(server, loop=loop, access_log=_SILENT, logger=_SILENT)
         self._on_closed = on_closed
 
     def connection_lost(self, exc: BaseException | None) -> None:
