@@ -38,7 +38,6 @@ from synchronizer_server.core.pacing import Pace
 from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
-from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
@@ -48,6 +47,7 @@ from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
+from tests.support.synchronizer.inline_runner import InlineRunner
 
 
 class Toy:

@@ -14,10 +14,10 @@ from learner_client import Learner, Runtime
 from synchronizer_server.core import events as ev
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
-from synchronizer_server.runner import InlineRunner
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.memory_transport import InMemoryTransport
+from tests.support.synchronizer.inline_runner import InlineRunner
 
 STEP_S = 0.1
 TURNS = 300
