@@ -66,29 +66,10 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
         stop_timeout_s=settings.stop_timeout_s,
     )
     command = split_command(settings.command)
-    process = _start(command, variables)
-    stopped = threading.Event()
-
-    def forward(number: int, _frame: object) -> None:
-        stopped.set()
-        if sys.platform == "linux":
-            adopt_orphans()
-        process.send_signal(number)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, forward)
-    lines: deque[bytes] = deque(maxlen=_KEPT_LINES)
-    copier = threading.Thread(target=_copy, args=(process.stderr, lines), daemon=True)
-    copier.start()
-    code = process.wait()
-    if stopped.is_set() and sys.platform == "linux":
-        # A shell ends at once, and our exit would end the container before the script has saved.
-        end_descendants(settings.stop_timeout_s + EXIT_S)
-    copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
-    output = b"".join(lines.copy()).decode(errors="replace")
+    code, output, is_stopped = _supervise(_start(command, variables), settings.stop_timeout_s)
     has_remote_ranks, progress = spans_machines(command, variables), attempt.progress()
     failure = failure_in(output, has_remote_ranks=has_remote_ranks)
-    verdict = judge(code, failure, progress, is_stopped=stopped.is_set())
+    verdict = judge(code, failure, progress, is_stopped=is_stopped)
     if verdict.error is not None:
         raise verdict.error
     result = verdict.exit_code
@@ -105,6 +86,29 @@ def run_command(settings: LearnerSettings, given: frozenset[str]) -> int:
         why = failure.error or f"code {code}"
         logger.error("the command failed, and a restart cannot help: %s", why)
     return settings.drained_exit_code if result == EXIT_TOLD_TO_LEAVE else result
+
+
+def _supervise(process: subprocess.Popen[bytes], stop_timeout_s: float) -> tuple[int, str, bool]:
+    """Returns the process's exit code, the end of its error output, and whether it was stopped."""
+    stopped = threading.Event()
+
+    def forward(number: int, _frame: object) -> None:
+        stopped.set()
+        if sys.platform == "linux":
+            adopt_orphans()
+        process.send_signal(number)
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, forward)
+    lines: deque[bytes] = deque(maxlen=_KEPT_LINES)
+    copier = threading.Thread(target=_copy, args=(process.stderr, lines), daemon=True)
+    copier.start()
+    code = process.wait()
+    if stopped.is_set() and sys.platform == "linux":
+        # A shell ends at once, and our exit would end the container before the script has saved.
+        end_descendants(stop_timeout_s + EXIT_S)
+    copier.join(_FLUSH_S)  # An orphaned descendant may keep the pipe open.
+    return code, b"".join(lines.copy()).decode(errors="replace"), stopped.is_set()
 
 
 def _variables(settings: LearnerSettings, given: frozenset[str]) -> dict[str, str]:
