@@ -60,7 +60,7 @@ def follows_local_step(loader: object) -> bool:
 
 def length_of(value: Any) -> int:  # noqa: ANN401 - it may have no length
     """Returns the length, or 0 if that is unknown."""
-    with contextlib.suppress(TypeError, NotImplementedError):
+    with contextlib.suppress(Exception):  # Streams raise errors of all kinds.
         return len(value)
     return 0
 

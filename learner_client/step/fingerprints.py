@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
+import os
 import sys
 import threading
 from collections import deque
@@ -101,8 +103,8 @@ class BatchFingerprints:
 
     def _stop_looking(self) -> None:
         _thread.looking.discard(self)
-        if not _thread.looking and sys.getprofile() is _on_event:
-            sys.setprofile(None)
+        if not _thread.looking:
+            _unset_profile()
 
 
 class _Thread(threading.local):
@@ -124,6 +126,15 @@ def _on_event(frame: FrameType, event: str, _argument: object) -> None:
     elif frame.f_code is _MODULE_CALL and event == "call" and torch.is_grad_enabled():
         for each in tuple(_thread.looking):
             each._on_call(frame)
+
+
+def _unset_profile() -> None:
+    if sys.getprofile() is _on_event:
+        sys.setprofile(None)
+
+
+atexit.register(_unset_profile)
+os.register_at_fork(after_in_child=_unset_profile)  # A loader forks its workers between two steps.
 
 
 def _add_samples(value: object, samples: list[_Sample]) -> None:
