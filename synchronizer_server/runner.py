@@ -75,22 +75,6 @@ def _settle(future: asyncio.Future[Any], setter: Callable[[T], object], outcome:
         future.get_loop().call_soon_threadsafe(lambda: future.cancelled() or setter(outcome))
 
 
-class InlineRunner:
-    """Runs every job immediately in the caller, which makes scripted fleets deterministic."""
-
-    def submit(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Runs the job and returns a completed future."""
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        try:
-            future.set_result(job())
-        except Exception as error:
-            future.set_exception(error)
-        return future
-
-    def close(self) -> None:
-        """Does nothing, because no job is ever pending."""
-
-
 def completed(result: T) -> asyncio.Future[T]:
     """Returns a future of the running loop that has its result already."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
