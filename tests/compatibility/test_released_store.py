@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 from safetensors.numpy import load_file
 
+from learner_client.published.model import values_of
 from learner_client.published.stored import open_stored
 from synchronizer_server.store import DiskStore
 from synchronizer_server.store.logs import at_once
@@ -87,7 +88,8 @@ def test_partly_and_fully_migrated_stores_load_and_export(tmp_path, num_rounds, 
     assert (path / "group-000/term-00000001").exists() == (1 in terms)
     with open_stored(path) as model:
         for p, state in states.items():
-            assert model._read(p, 0, len(state.published)).tolist() == state.published.tolist()
+            values = values_of(model._vectors[p], 0, len(state.published))
+            assert values.tolist() == state.published.tolist()
 
 
 @pytest.mark.integration
