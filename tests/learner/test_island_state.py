@@ -45,6 +45,10 @@ def test_each_rank_takes_the_state_of_the_same_rank_of_a_peer(job, way):
     assert len(set(map(repr, job.run(cases.hand_over, way)))) == 4
 
 
+def test_state_returns_with_its_own_placements(job):
+    assert job.run(cases.restore_other_placements) == [None] * 4
+
+
 def test_equal_ranks_share_a_file_and_keep_their_own_buffers(job, tmp_path):
     stopped = job.run(cases.restart, "equal", str(tmp_path), 1)
     files = map(load_training_state, sorted(tmp_path.iterdir()))

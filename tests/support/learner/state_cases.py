@@ -10,8 +10,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-from learner_client import Island, Learner, RunSettings
+from learner_client import Island, Learner, OptimizerState, RunSettings
 from learner_client.checkpoint import rank_files
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.ranks import Ranks
@@ -133,6 +134,25 @@ def restart_with_slow_rank(folder: str) -> bool:
         ),
     ):
         return restart("local", folder, 0)["source"] == "checkpoint"
+
+
+def restore_other_placements() -> None:
+    """State of a sharded parameter is replicated, sharded differently, plain, or a scalar."""
+    model, donor = build("local")
+    taker, weight, mesh = PerRank(model.parameters(), "local"), model[0].weight, cases.mesh(4)
+    given = donor.state[weight] = {
+        "like": weight.detach() * 2,
+        "replicated": distribute_tensor(torch.ones(5, 1), mesh, [Replicate()]),
+        "by columns": distribute_tensor(torch.arange(14.0).view(2, 7), mesh, [Shard(1)]),
+        "scalar": distribute_tensor(torch.tensor(3.0), mesh, [Replicate()]),
+        "plain": local_tensor(weight) + 1,
+    }
+    OptimizerState(model, taker).restore(OptimizerState(model, donor).capture())
+    for key, value in taker.state[weight].items():
+        assert (type(value), value.shape) == (type(given[key]), given[key].shape)
+        assert getattr(value, "placements", None) == getattr(given[key], "placements", None)
+        assert torch.equal(local_tensor(value), local_tensor(given[key]))
+    assert taker.state[weight].keys() == given.keys()
 
 
 def hash_of_text() -> int:
