@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import math
 import multiprocessing
 import os
@@ -21,6 +22,7 @@ from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.data.loaders import random_samplers
 from learner_client.data.position import DataPosition, Note, Reader, notes_of
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.parameters import Parameters
@@ -29,11 +31,13 @@ from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.session import CLOSE_S, Session, View
 from learner_client.step import termination
+from learner_client.step.batches import Batches
 from learner_client.step.hooks import GlobalSchedule, StepHooks
 from learner_client.step.probe import LoopProbe
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync.carrier import DividedModel
 
+_LOG: Final = logging.getLogger("learner_client")
 _ADOPT_S: Final = 10.0
 
 T = TypeVar("T")
@@ -210,7 +214,8 @@ class Participant(ABC):
         """Yields a loader's batches, epoch after epoch, until ``finished`` or ``draining``.
 
         Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
-        it. This method does not split the data among learners; use ``shard`` for that.
+        it. The count begins at the sampler's own ``epoch``. This method does not split the data
+        among learners; use ``shard`` for that.
 
         After a restart, a loader continues where this learner stopped, if it begins that epoch as
         it did before. Otherwise it starts at its first batch, with a warning. This applies only to
@@ -228,33 +233,44 @@ class Participant(ABC):
         Raises:
             UsageError: ``CONFIG_INVALID`` for an empty loader or a negative ``start``,
                 ``CONFIG_CONFLICT`` if the loader's workers cannot be forked safely.
-            SystemExit: the loop would begin after SIGTERM, and the script ignores ``draining``.
+            SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
-        return self._batches_of(self._position.add(loader, start, shuffle_seed))
+        reader = self._position.add(loader, start, shuffle_seed)
+        return Batches(self._position, reader, self._may_go_on, self._probe.fingerprints.on_batch)
 
-    def _batches_of(self, reader: Reader[T]) -> Iterator[T]:
+    def _may_go_on(self, reader: Reader[T]) -> bool:
+        """Whether a call of ``batches`` gives another batch. The first time, it seeks its place."""
+        if not reader.has_begun:
+            self._check_reader(reader)
+        view = self._view
+        if view.finished and not reader.has_begun and self._meter.num_steps:
+            _LOG.warning("batches() gives nothing in a complete run; evaluate on the loader itself")
+        if view.draining and not view.finished:
+            # The first loop may end quietly. A later one would pass for an epoch of training.
+            if not reader.has_begun or reader.ended_at == view.local_step:
+                self._termination.exit_unless_noticed()
+            reader.ended_at = view.local_step
+        is_new, reader.has_begun = not reader.has_begun, True
+        if view.finished or view.draining:
+            return False
+        if is_new:
+            may_resume = self._has_checkpoints and not self._restores_itself
+            with self.paused():  # A stream may take long to reach its place.
+                may_resume &= view.settings.data_mode == "shards"
+                self._position.begin(reader, view.local_step, may_resume=may_resume)
+        return True
+
+    def _check_reader(self, reader: Reader[T]) -> None:
         if not self._options.is_local:
             _check_workers(reader.epochs.loader)
         if reader.start is not None and reader.start < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"start is {reader.start}; at least 0")
-        if self._is_over():
-            if not self.finished:
-                self._termination.exit_unless_noticed()
-            return
-        may_resume = self._has_checkpoints and not self._restores_itself
-        with self.paused():  # A stream may take long to reach its place.
-            may_resume &= self.settings.data_mode == "shards"
-            self._position.begin(reader, self.local_step, may_resume=may_resume)
-        with contextlib.closing(self._position.read(reader)) as batches:
-            for batch in batches:
-                self._probe.fingerprints.on_batch(batch)
-                yield batch
-                if self._is_over():
-                    return
-
-    def _is_over(self) -> bool:
-        view = self._view
-        return view.finished or view.draining
+        if reader.shuffle_seed is not None and not random_samplers(reader.epochs.loader):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "shuffle_seed needs a loader with PyTorch's RandomSampler, SubsetRandomSampler or "
+                "WeightedRandomSampler; seed any other sampler yourself, as with learner.shard",
+            )
 
     def seed(self, base: int = 0) -> int:
         """Returns a seed for the generators that draw this process's data, from 0 to 2**32 - 1.

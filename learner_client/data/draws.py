@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import random
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -52,11 +52,11 @@ class Generators:
                 self._torch[name].set_state(torch.from_numpy(words.copy()))
 
     @contextlib.contextmanager
-    def sparing_global(self) -> Iterator[None]:
-        """Hides the block's draws from the script."""
+    def sparing_global(self) -> Iterator[Callable[[], bool]]:
+        """Hides the block's draws from the script. Yields a test of whether there were any."""
         before = {name: x for name, x in self.states().items() if name in GLOBAL}
         try:
-            yield
+            yield lambda: not before.items() <= self.states().items()
         finally:
             self.load(before)
 
@@ -83,9 +83,11 @@ class Draws:
         own = self._generators.states()
         lent = {name: x for name, x in self._known.items() if name not in self.states}
         self._generators.load(lent)
-        yield
-        before, after = own | lent, self._generators.states()
-        for name in after.keys() - self.states.keys():
-            if after[name] != before[name]:
-                self.states[name] = base64.b64encode(before[name]).decode()
-        self._generators.load({name: own[name] for name in lent if name in GLOBAL})
+        try:
+            yield
+        finally:
+            before, after = own | lent, self._generators.states()
+            for name in after.keys() - self.states.keys():
+                if after[name] != before[name]:
+                    self.states[name] = base64.b64encode(before[name]).decode()
+            self._generators.load({name: own[name] for name in lent if name in GLOBAL})

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import BatchSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import BatchSampler
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data import loaders
@@ -66,14 +66,17 @@ class Epochs(Generic[T]):
     Attributes:
         place: the place after the last batch.
         start: the beginning of that epoch; None before the first batch.
+        is_approximate: whether it resumed with other random numbers than it had drawn before.
     """
 
     def __init__(self, loader: Iterable[T], shuffle_seed: int | None = None) -> None:
         self.loader: Any = loader
         self.is_indexed = loaders.is_indexed(loader)
         self.description = loaders.describe(loader)
-        self.place = Place()
+        self.place = self._first = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
+        self.is_approximate = False
+        self._lent: dict[str, str] = {}
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
         self.seeds = [*self._generators.seeds, shuffle_seed]
@@ -88,7 +91,8 @@ class Epochs(Generic[T]):
         """Returns the next batch. Raises ``CONFIG_INVALID`` if the loader is empty."""
         for _ in range(2):
             if self._rest is None:
-                self._rest = self._begin(self._shuffle_seed, {})
+                lent, self._lent = self._lent, {}
+                self._rest = self._begin(self._shuffle_seed, lent)
             epoch, num_samples, num_batches = self.place
             for batch, size in self._rest:
                 self.place = Place(epoch, num_samples + size, num_batches + 1)
@@ -128,9 +132,10 @@ class Epochs(Generic[T]):
     def verify(self, start: EpochStart, place: Place) -> bool:
         """Begins the epoch of ``place`` as recorded, and returns whether it begins as it did."""
         self._before_attempt = self._generators.states()
+        if place.epoch < self._first.epoch:  # The script has set a later one.
+            return False
         if self.is_indexed:
-            with self._generators.sparing_global():
-                return self._seek(start, place)
+            return self._seek(start, place)
         if self._rest is None or place.epoch != self.place.epoch:
             self.place = Place(place.epoch)
             self._rest = self._begin(start.shuffle_seed, start.draws)
@@ -142,35 +147,41 @@ class Epochs(Generic[T]):
 
     def give_up(self) -> None:
         """Undoes `verify`. A stream goes on with its first epoch, which it may not repeat."""
-        if self.is_indexed or self.place.epoch:
+        if self.is_indexed or self.place.epoch != self._first.epoch:
             self._generators.load(self._before_attempt)
             self.rewind()
 
     def rewind(self) -> None:
         """Forgets the place, so that the loader is started again."""
-        self.place, self.start, self._rest = Place(), None, None
+        self.place, self.start, self._rest = self._first, None, None
+        self.is_approximate = False
 
-    def load(self, state: object, place: Place) -> None:
-        """Gives the loader a result of its ``state_dict``, which was taken at ``place``."""
+    def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
+        """Gives the loader a result of its ``state_dict``, which was taken at ``place``.
+
+        That state may lack a shuffle from the global generators, so it gets its ``draws`` again.
+        """
         self.loader.load_state_dict(state)
         self.place, self._rest = place, None
+        self._lent = {name: x for name, x in draws.items() if name in GLOBAL}
 
     def advance(self, start: EpochStart, place: Place) -> None:
         """Loads and drops the batches up to ``place``. An indexed loader is there already."""
         first, size = self.place, self._batch_size()
-        with self._generators.sparing_global(), contextlib.suppress(StopIteration):
+        with self._generators.sparing_global() as has_drawn, contextlib.suppress(StopIteration):
             while not self.is_indexed and (self.place[0], self.place[1] + size) <= place[:2]:
                 next(self)
+            self.is_approximate |= has_drawn()
         self.place = self.place._replace(num_batches=max(first.num_batches, place.num_batches))
         if self.place.epoch == place.epoch:
             self.start = replace(start, seeds=self.seeds)
 
     def _seek(self, start: EpochStart, place: Place) -> bool:
         loader, sampler = self.loader, self._sampler()
-        is_regrouped = type(sampler) is BatchSampler
+        is_regrouped = type(loader.batch_sampler) is BatchSampler
         is_batched = loader.batch_sampler is not None and not is_regrouped
-        self._pass_epochs(place.epoch)
-        with self._shuffled(start.shuffle_seed, place.epoch):
+        with self._generators.sparing_global(), self._shuffled(start.shuffle_seed, place.epoch):
+            self._pass_epochs(place.epoch)
             source = sampler.sampler if is_regrouped else sampler
             items, copy = itertools.tee(_begun(source, Draws(self._generators, start.draws)))
             samples = itertools.chain.from_iterable(copy) if is_batched else copy
@@ -178,15 +189,20 @@ class Epochs(Generic[T]):
         del samples, copy  # Otherwise they would keep all skipped indices.
         if loaders.checksum(first) != start.indices:
             return False
-        rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
+        with self._generators.sparing_global() as has_drawn:
+            rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
+            self.is_approximate = has_drawn()
         probes = [first[0] if loader.batch_sampler is None else first] * _NUM_PROBES
         tap = _Tap(itertools.chain(probes, _grouped(rest, sampler) if is_regrouped else rest))
         # The workers' seed must not come from a generator that the script has already paid for it.
         seeds = torch.Generator(torch.get_default_device())
         seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
-        with loaders.swapped(loader, generator=seeds):
-            self._rest = tap.load(loader)
-        loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, _NUM_PROBES)]
+        with self._generators.sparing_global() as has_drawn:
+            with loaders.swapped(loader, generator=seeds):
+                self._rest = tap.load(loader)
+            loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, _NUM_PROBES)]
+            # Such a data set draws from a generator of its own, which has begun again.
+            self.is_approximate |= start.values == loaded[0] != loaded[1] and not has_drawn()
         self.place = place._replace(num_samples=num_skipped)
         columns = zip(start.values, *loaded, strict=False)
         return all(recorded == now[0] or len(set(now)) > 1 for recorded, *now in columns)
@@ -213,6 +229,8 @@ class Epochs(Generic[T]):
         watching = contextlib.nullcontext() if self.is_indexed else draws.watching()
         with self._shuffled(shuffle_seed, epoch), watching:
             rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
+            # A script may catch the error of a bad sample and go on, even in the first batch.
+            self._rest, self.start = rest, self.start if num_samples else None
             head = list(itertools.islice(rest, 1))
         if head and not num_samples:  # A loader that was given its state begins in mid-epoch.
             batch, size = (None, 0) if num_skipped else head[0]
@@ -237,18 +255,17 @@ class Epochs(Generic[T]):
     @contextlib.contextmanager
     def _shuffled(self, seed: int | None, epoch: int) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
-            for part in () if seed is None else loaders.parts_of(self.loader):
-                if type(part) in (RandomSampler, SubsetRandomSampler, WeightedRandomSampler):
-                    generator = torch.Generator(torch.get_default_device())
-                    generator.manual_seed(hash((seed, epoch)))
-                    stack.enter_context(loaders.swapped(part, generator=generator))
+            for sampler in () if seed is None else loaders.random_samplers(self.loader):
+                generator = torch.Generator(torch.get_default_device())
+                generator.manual_seed(hash((seed, epoch)))
+                stack.enter_context(loaders.swapped(sampler, generator=generator))
             yield
 
     def _sampler(self) -> Any:  # noqa: ANN401 - any iterable is a sampler
         return getattr(self.loader, _sampler_name(self.loader))
 
     def _sized(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
-        return ((batch, self._batch_size()) for batch in batches)
+        return zip(batches, iter(self._batch_size, None), strict=False)
 
     def _batch_size(self) -> int:
         """Returns the samples per batch that the loader states, or else 1."""
@@ -285,8 +302,7 @@ class _Tap:
         with loaders.swapped(loader, **{_sampler_name(loader): self}):
             batches = iter(loader)
         batches._index_sampler = loader._index_sampler
-        # The script may restart persistent workers in between, for example to evaluate.
-        return ((batch, self._sizes.popleft() if self._sizes else 0) for batch in batches)
+        return _Sized(batches, self._sizes)
 
     def __iter__(self) -> Iterator[Any]:
         draws = self._draws
@@ -303,6 +319,24 @@ class _Tap:
             else:
                 self._sizes.append(size)
                 yield indices
+
+
+class _Sized:
+    """Pairs each batch with its number of samples, and those of failed batches before it."""
+
+    def __init__(self, batches: Iterator[Any], sizes: deque[int]) -> None:
+        self._batches, self._sizes = batches, sizes
+        self._num_asked = 0
+
+    def __iter__(self) -> Iterator[tuple[Any, int]]:
+        return self
+
+    def __next__(self) -> tuple[Any, int]:
+        self._num_asked += 1
+        batch = next(self._batches)
+        # Sizes are missing if the script has restarted persistent workers, as for an evaluation.
+        count, self._num_asked = min(self._num_asked, len(self._sizes)), 0
+        return batch, sum(self._sizes.popleft() for _ in range(count))
 
 
 def _sampler_name(loader: Any) -> str:  # noqa: ANN401 - a DataLoader

@@ -12,7 +12,13 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 MAX_VALUES: Final = 8
 """Values of one batch that are looked at."""
@@ -31,6 +37,18 @@ def set_epoch(loader: object, epoch: int) -> None:
     for part in parts_of(loader):
         if method := getattr(part, "set_epoch", None):
             method(epoch)
+
+
+def epoch_of(loader: object) -> int:
+    """Returns the epoch that a loader's sampler has been set to, if it shows that, or else 0."""
+    epochs = (getattr(x, "epoch", None) for x in parts_of(loader) if hasattr(x, "set_epoch"))
+    return next((x for x in epochs if type(x) is int), 0)
+
+
+def random_samplers(loader: object) -> list[Any]:
+    """Returns those of PyTorch's random samplers that a loader has."""
+    kinds = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+    return [x for x in parts_of(loader) if type(x) in kinds]
 
 
 def has_state(loader: object) -> bool:

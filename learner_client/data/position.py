@@ -11,7 +11,7 @@ import itertools
 import json
 import logging
 import weakref
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -24,10 +24,10 @@ _LOG: Final = logging.getLogger("learner_client")
 
 T = TypeVar("T")
 
-_MAX_UNCLAIMED: Final = 4
+_MAX_UNCLAIMED: Final = 16
 """Marks that are kept for loaders that this process has not opened, such as a later stage's."""
-_MANY_BATCHES: Final = 32
-"""No loop takes this many batches without a step because of a ``GradScaler``."""
+_MANY_STEPS: Final = 20
+"""A ``GradScaler`` skips fewer steps in a row."""
 
 
 class Note(NamedTuple):
@@ -39,10 +39,16 @@ class Note(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A place in a loader. ``state`` is a result of its ``state_dict``, with the place of that."""
+    """A place in a loader.
+
+    Attributes:
+        most_per_step: the most batches that one inner step has taken from it.
+        state: a result of its ``state_dict``, with the place at which that was taken.
+    """
 
     start: EpochStart
     place: Place
+    most_per_step: int
     state: tuple[Any, Place] | None = None
 
 
@@ -54,14 +60,16 @@ class Reader(Generic[T]):
         mark: the mark at which it resumed.
         num_given: batches since the last inner step.
         num_steps: inner steps that took batches from it.
+        ended_at: the local step at which it last told the script to stop.
     """
 
     def __init__(self, loader: Iterable[T], start: int | None, shuffle_seed: int | None) -> None:
         self.epochs = Epochs(loader, shuffle_seed)
         self.start, self.shuffle_seed = start, shuffle_seed
         self.mark: Mark | None = None
-        self.num_given = self.num_steps = 0
-        self.is_closed = False
+        self.num_given = self.num_steps = self.most_per_step = 0
+        self.has_begun = self.is_closed = self.is_rewound = False
+        self.ended_at: int | None = None
 
     def fits(self, mark: Mark) -> bool:
         """Whether a mark is of this loader. If so, `resume` or ``give_up`` must follow."""
@@ -79,8 +87,10 @@ class Reader(Generic[T]):
     def resume(self, mark: Mark) -> None:
         """Goes to a mark that `fits`."""
         if mark.state is not None and loaders.has_state(self.epochs.loader):
-            self.epochs.load(*mark.state)
+            state, place = mark.state
+            self.epochs.load(state, place, mark.start.draws if place[0] == mark.place[0] else {})
         self.epochs.advance(mark.start, mark.place)
+        self.most_per_step = mark.most_per_step
 
 
 class DataPosition:
@@ -122,21 +132,23 @@ class DataPosition:
         if reader not in self._open:
             self._open.append(reader)
 
-    def read(self, reader: Reader[T]) -> Generator[T, None, None]:
-        """Yields the batches of a reader that has begun."""
-        try:
-            for batch in reader.epochs:
-                reader.num_given += 1
-                yield batch
-                self._undo_second_skip(reader)
-        finally:
-            reader.epochs.close()
-            # A loader with a state keeps its place from call to call, so it may feed this step.
-            reader.is_closed = True
-            if not loaders.has_state(reader.epochs.loader):
-                self._open.remove(reader)
-                if reader.mark is not None and not reader.num_steps:  # It served an evaluation.
-                    self._unclaimed.insert(0, reader.mark)
+    def next_batch(self, reader: Reader[T]) -> T:
+        """Returns the next batch of a reader that has begun. Raises what its loader raises."""
+        if not (self._has_stepped or reader.is_rewound):
+            self._undo_second_skip(reader)
+        batch = next(reader.epochs)
+        reader.num_given += 1
+        return batch
+
+    def close(self, reader: Reader[T]) -> None:
+        """Ends a reader. Idempotent."""
+        reader.epochs.close()
+        reader.is_closed = True
+        # A loader with a state keeps its place from call to call, so it may feed this step.
+        if reader in self._open and not loaders.has_state(reader.epochs.loader):
+            self._open = [x for x in self._open if x is not reader]
+            if reader.mark is not None and not reader.num_steps:  # It served an evaluation.
+                self._unclaimed.insert(0, reader.mark)
 
     def on_step(self, local_step: int) -> list[str]:
         """Records the loaders that feed the training, at the end of the step with this number.
@@ -149,10 +161,12 @@ class DataPosition:
         self._recorded, self._has_stepped = [], True
         for reader in self._open:
             reader.num_steps += bool(reader.num_given)
+            reader.most_per_step = max(reader.most_per_step, reader.num_given)
             # An evaluation's iterator may be left open, but serves no later step.
             is_feeding = reader.num_given or reader.num_steps > 1 or reader.mark is not None
             if is_feeding and (start := reader.epochs.start) is not None:
-                self._recorded.append((Mark(start, reader.epochs.place), reader.epochs))
+                mark = Mark(start, reader.epochs.place, reader.most_per_step)
+                self._recorded.append((mark, reader.epochs))
             reader.num_given = 0
         self._open = [x for x in self._open if not x.is_closed]
         self._take_note()
@@ -215,7 +229,7 @@ class DataPosition:
         starts, text = [x.start for x in marks], self.note.starts
         if starts != self._starts:
             self._starts, text = starts, json.dumps([asdict(x) for x in starts])
-        self.note = Note(text, str([list(x.place) for x in marks]))
+        self.note = Note(text, str([[*x.place, x.most_per_step] for x in marks]))
 
     # -- resuming --------------------------------------------------------------------------
 
@@ -264,7 +278,7 @@ class DataPosition:
         _LOG.warning("batches() continues after %d batches; to begin anew, pass start=0", count)
         first = readers[0].epochs
         if "loader" in saved and loaders.has_state(first.loader):
-            first.load(saved["loader"], Place(saved["epoch"]))
+            first.load(saved["loader"], Place(saved["epoch"]), {})
         elif saved["batches"]:
             first.skip(count, {}, saved.get("seed", readers[0].shuffle_seed))
             for other in readers[1:]:
@@ -290,16 +304,16 @@ class DataPosition:
             )
 
     def _undo_second_skip(self, reader: Reader[Any]) -> None:
-        """Returns to the mark if the script has just dropped as many batches as were skipped."""
-        mark, local_step = reader.mark, self._resumes_at
-        if (
-            mark is not None
-            and local_step is not None
-            and reader.num_given == mark.place.num_batches >= max(local_step, _MANY_BATCHES)
-            and not isinstance(reader.epochs.loader, Iterator)
-        ):
+        """Returns to the mark if the script has taken as many batches as were skipped.
+
+        It has not trained on them, so nothing is lost even if it had another reason to drop them.
+        """
+        if (mark := reader.mark) is None or isinstance(reader.epochs.loader, Iterator):
+            return
+        skipped = mark.place.num_batches, reader.epochs.epoch_after(mark.place.num_batches)[1]
+        if reader.num_given > mark.most_per_step and reader.num_given in skipped:
             reader.epochs.rewind()
-            reader.num_given = 0
+            reader.num_given, reader.is_rewound = 0, True
             if reader.fits(mark):
                 reader.resume(mark)
 
@@ -318,7 +332,14 @@ class DataPosition:
                     f"first batch, because {why}. Pass start=0 to batches() if that is right, or "
                     "start=learner.local_step times the batches per step to skip anyway"
                 )
-            elif reader.num_given > max(local_step, _MANY_BATCHES):
+            elif reader.epochs.is_approximate:
+                warnings.append(
+                    f"{reader.epochs.description} continues at its count of samples, but draws "
+                    "random numbers within an epoch that cannot be repeated. If those choose the "
+                    "samples, some will come twice; draw them from a generator that is seeded for "
+                    "each epoch, or seed it with learner.seed() and pass start=0"
+                )
+            elif reader.mark and reader.num_given > _MANY_STEPS * reader.mark.most_per_step:
                 warnings.append(
                     f"the script took {reader.num_given} batches before its first step, although "
                     "batches() had resumed; if the script skips data by itself, pass start=0"
@@ -334,4 +355,4 @@ def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
 
 def _marks_in(note: Note) -> list[Mark]:
     pairs = zip(json.loads(note.starts), json.loads(note.places), strict=True)
-    return [Mark(EpochStart(**start), Place(*place)) for start, place in pairs]
+    return [Mark(EpochStart(**start), Place(*place), most) for start, (*place, most) in pairs]

@@ -77,8 +77,9 @@ print("saved", learner.local_step)
 
 STOPPED = """
 with Learner(model, {options}) as learner:
+    kept = learner.batches([0])
     for epoch in range({epochs}):
-        for _ in learner.batches([0]):
+        for _ in {batches}:
             step()
         print("epoch", epoch)
     {last}
@@ -93,6 +94,7 @@ print("final")
         (2, 1000, {}, "epoch 0"),
         (1, 0, {"last": "learner.adopt_published(0)"}, "epoch 0"),
         (2, 0, {"epochs": 3}, "epoch 0"),
+        (1, 0, {"epochs": 3, "batches": "kept"}, "epoch 0"),
         (1, 1000, {"last": "learner.draining"}, "epoch 0 final"),
         (2, 1000, {"options": "exit_on_sigterm=False", "epochs": 2}, "epoch 0 epoch 1 final"),
     ],
@@ -100,7 +102,9 @@ print("final")
 def test_a_script_cannot_take_sigterm_for_the_end_of_training(
     run, num_ranks, total, changes, output
 ):
-    script = STOPPED.format(**{"options": "", "epochs": 1, "last": "pass"} | changes)
+    script = STOPPED.format(
+        **{"options": "", "epochs": 1, "last": "pass", "batches": "learner.batches([0])"} | changes
+    )
     ends, reasons = run(script, num_ranks, total=total)
     assert [(code, text.split()) for code, text in ends] == [
         (-signal.SIGTERM, output.split())

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from itertools import islice
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    Subset,
+)
 
+from learner_client import UsageError
 from learner_client.data.position import DataPosition
+from tests.support.learner.learner_kit import alone, make_model
 from tests.support.messages import mentions
 
 
@@ -25,7 +35,11 @@ class Process:
     def batches(self, loader, start=None):
         def read(reader):
             self.position.begin(reader, self.local_step, may_resume=True)
-            yield from self.position.read(reader)
+            try:
+                while True:
+                    yield self.position.next_batch(reader)
+            finally:
+                self.position.close(reader)
 
         return read(self.position.add(loader, start, None))
 
@@ -132,10 +146,87 @@ def test_a_later_stage_keeps_its_place_while_an_earlier_one_takes_a_step():
     assert third.train(third.batches(range(100, 200)), 1) == [105]
 
 
-def test_a_script_that_drops_the_trained_batches_itself_does_not_skip_twice():
-    again = Process(trained(DataLoader(range(1000), 4), num_steps=40))
-    batches = islice(again.batches(DataLoader(range(1000), 4)), again.local_step, None)
-    assert [int(x[0]) for x in again.train(batches, 2)] == [160, 164]
+@pytest.mark.parametrize(
+    ("num_steps", "num_dropped", "expected"), [(40, 40, 160), (3, 3, 12), (120, 20, 80)]
+)
+def test_a_script_that_drops_the_trained_batches_itself_does_not_skip_twice(
+    num_steps, num_dropped, expected
+):
+    again = Process(trained(DataLoader(range(400), 4), num_steps=num_steps))
+    batches = islice(again.batches(DataLoader(range(400), 4)), num_dropped, None)
+    assert [int(x[0]) for x in again.train(batches, 2)] == [expected, expected + 4]
+
+
+def test_a_sampler_that_gives_whole_batches_continues():
+    def make():
+        return DataLoader(torch.arange(100), None, sampler=BatchSampler(range(100), 4, True))
+
+    assert samples_of(Process(trained(make())), make(), 1) == [20, 21, 22, 23]
+
+
+class Endless:
+    def __iter__(self):
+        while True:
+            yield from torch.randperm(8).tolist()
+
+
+class Buffered(IterableDataset):
+    def __iter__(self):
+        for first in range(0, 100, 4):
+            yield from random.sample(range(first, first + 4), 4)
+
+
+class Cropped(Dataset):
+    def __init__(self):
+        self.generator = random.Random(0)
+
+    def __len__(self):
+        return 100
+
+    def __getitem__(self, _):
+        return self.generator.randrange(10**9)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: DataLoader(range(8), 4, sampler=Endless()),
+        lambda: DataLoader(Buffered(), 4),
+        lambda: DataLoader(Cropped(), 4),
+    ],
+)
+def test_an_order_that_cannot_be_repeated_gives_a_warning(make):
+    again = Process(trained(make()))
+    again.train(again.batches(make()), 1)
+    [warning] = again.warnings
+    assert mentions(warning, "random numbers", "twice")
+
+
+def test_the_epoch_that_a_script_has_set_is_kept():
+    loader = DataLoader(range(8), 8, sampler=DistributedSampler(range(8), 1, 0))
+    with alone(make_model()) as learner:
+        for epoch in range(3):
+            loader.sampler.set_epoch(epoch)
+            [expected] = loader
+            assert torch.equal(next(learner.batches(loader)), expected)
+
+
+@pytest.mark.parametrize("bad", [0, 2])
+def test_a_script_may_go_on_after_a_bad_sample(bad):
+    seen = []
+    with alone(make_model()) as learner:
+        batches = learner.batches(
+            DataLoader(range(9), collate_fn=lambda x: 0 // (x[0] - bad) + x[0])
+        )
+        for _ in range(5):
+            with contextlib.suppress(ZeroDivisionError):
+                seen.append(next(batches))
+    assert seen == [x for x in range(5) if x != bad]
+
+
+def test_a_shuffle_seed_that_would_have_no_effect_is_refused():
+    with alone(make_model()) as learner, pytest.raises(UsageError, match="RandomSampler"):
+        next(learner.batches(range(9), shuffle_seed=1))
 
 
 def test_a_start_from_the_script_gets_the_recorded_order():
