@@ -160,7 +160,10 @@ class Session:
     def grant(self) -> Grant:
         """The leader's response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
         if self.exchange.grant is None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "the learner has not joined; enter it first")
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "the learner has not joined; enter it first, and call this inside 'with learner:'",
+            )
         return self.exchange.grant
 
     @property
@@ -426,8 +429,8 @@ class Session:
             self._worker.wake()
 
     def _running(self) -> Worker | LocalRun:
-        if self._worker is None or self.exchange.grant is None:
-            raise UsageError(Reason.CONFIG_CONFLICT, "call this only inside 'with learner:'")
+        _ = self.grant
+        assert self._worker is not None, "joined"
         return self._worker
 
 

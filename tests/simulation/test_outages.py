@@ -35,8 +35,8 @@ def availability(fleet: FleetModel, num_learners: int = 1) -> Availability:
         ({"chips": 0}, "chips is 0"),
         ({"step": math.nan}, "step is nan"),
         ({"duration": math.inf}, "duration is inf"),
-        ({"downscale": -1.0}, "downscale is -1; between 0 and"),
-        ({"return_shape": -2.0}, "return_shape is -2; between 0.1 and"),
+        ({"downscale": -1.0}, "downscale is -1.0; between 0 and"),
+        ({"return_shape": -2.0}, "return_shape is -2.0; between 0.1 and"),
     ],
 )
 def test_a_model_that_cannot_be_is_refused(changes: dict[str, float], words: str) -> None:

@@ -138,9 +138,10 @@ class FleetModel:
             UsageError: CONFIG_INVALID for a codec whose size is not known.
         """
         if codec not in CODEC_BITS:
+            widest_first = sorted(CODEC_BITS, key=CODEC_BITS.__getitem__, reverse=True)
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"codec {codec!r} cannot be simulated; one of {', '.join(CODEC_BITS)}",
+                f"codec {codec!r} cannot be simulated; one of {', '.join(widest_first)}",
             )
         return self.params * CODEC_BITS[codec] / num_fragments
 
