@@ -41,7 +41,7 @@ from learner_client.checkpoint.training_state import (
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
-from learner_client.model.optimizers import layers_of, wrapped_by
+from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.subclasses import is_encoded, plain_copy, write_values
@@ -90,6 +90,11 @@ class Registry:
         self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
         self._copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers)
+        named = list((stateful or {}).values())
+        layers = (x for each in optimizers for x in layers_of(each))
+        self._unsaved = {
+            type(x).__name__ for x in layers if has_own_state_dict(x) and x not in named
+        }
         self._finish: Callable[[], None] | None = None
         self._on_host: list[weakref.ref[NotedTensors]] = []
         self._frozen: dict[tuple[str, torch.Size], torch.Tensor] | None = None
@@ -211,6 +216,11 @@ class Registry:
         return lambda: self._inner.restore(state)
 
     def _keep(self, model: NotedTensors, inner: Tensors, extra: Tensors) -> TrainingState:
+        self.objects.problems |= {
+            f"{name} has a state_dict of its own, of which only the state of each parameter is "
+            'saved; if it keeps more, also pass it as stateful={"optimizer": optimizer}'
+            for name in self._unsaved
+        }
         inner = noted(inner, notes_of(inner))
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         return TrainingState(

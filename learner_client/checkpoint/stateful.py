@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Protocol, runtime_checkable
 
+import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -61,10 +63,12 @@ class StatefulObjects:
             )
         self._position = position
         self.rates = RateCheck(optimizers)
+        self._options = _ScheduleOptions(given)
         self._objects: dict[str, Stateful] = {
             "data position": position,
             _GROUPS: _GroupValues(optimizers),
             "learning rates": self.rates,
+            "schedule options": self._options,
             **given,
         }
         self.problems: set[str] = set()
@@ -102,7 +106,7 @@ class StatefulObjects:
             if is_left_out or OBJECT_MARK + name not in tensors:
                 continue
             try:
-                state = unflatten(OBJECT_MARK + name, tensors)
+                state = self._options.applied(name, unflatten(OBJECT_MARK + name, tensors))
                 if isinstance(value, LRScheduler):
                     self.rates.load_scheduler(value, state)
                 else:
@@ -120,28 +124,27 @@ class StatefulObjects:
 
 
 class _GroupValues:
-    """The numbers that training changes in ``param_groups``, such as Prodigy's step size.
+    """The values that training changes in ``param_groups``, such as Prodigy's step size.
 
     The learning rate and constant options are left out, so a restarted script may change them.
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
-        self._initial = {name: dict(group) for name, group in self._groups().items()}
+        self._initial = {name: _plain_values(group) for name, group in self._groups().items()}
 
-    def state_dict(self) -> dict[str, dict[str, float]]:
+    def state_dict(self) -> dict[str, dict[str, Any]]:
         return {
             name: {
                 key: value
-                for key, value in group.items()
-                if type(value) in (int, float)
-                and key not in ("lr", "initial_lr")
+                for key, value in _plain_values(group).items()
+                if key not in ("lr", "initial_lr")
                 and value != self._initial.get(name, group).get(key)
             }
             for name, group in self._groups().items()
         }
 
-    def load_state_dict(self, state: Mapping[str, Mapping[str, float]]) -> None:
+    def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         for name, group in self._groups().items():
             group.update(state.get(name, {}))
 
@@ -151,6 +154,36 @@ class _GroupValues:
             for i, optimizer in enumerate(self._optimizers)
             for j, group in enumerate(getattr(optimizer, "param_groups", ()))
         }
+
+
+class _ScheduleOptions:
+    """The values with which the script has created its schedulers, so that it may change them."""
+
+    def __init__(self, given: Mapping[str, Stateful]) -> None:
+        self._created = {
+            name: _plain_values(value.state_dict())
+            for name, value in given.items()
+            if not isinstance(value, Optimizer | nn.Module)
+            and any(isinstance(x, Optimizer) for x in getattr(value, "__dict__", {}).values())
+            and not hasattr(value, "param_groups")
+        }
+        self._saved: Mapping[str, Mapping[str, Any]] = {}
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        return self._created
+
+    def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
+        self._saved = state
+
+    def applied(self, name: str, state: Any) -> Any:  # noqa: ANN401 - any state
+        """Returns a saved state with the script's values for all that training left unchanged."""
+        then, now = self._saved.get(name, {}), self._created.get(name, {})
+        if not then:
+            return state
+        saved = _plain_values(state)
+        options = then.keys() & now.keys() - {"_last_lr"}  # `RateCheck` scales that one.
+        constant = (key for key in options if saved.get(key) == then[key])
+        return {**state, **{key: copy.deepcopy(now[key]) for key in constant}}
 
 
 class RateCheck:
@@ -214,6 +247,19 @@ class RateCheck:
 
     def _rates(self) -> list[float]:
         return [x for group in self._groups() if (x := _number(group.get("lr"))) is not None]
+
+
+def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns copies of the values that consist only of numbers, strings and None."""
+    return {key: copy.deepcopy(x) for key, x in values.items() if _is_plain(x)}
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return all(map(_is_plain, value))
+    if isinstance(value, dict):
+        return all(isinstance(key, str) and _is_plain(x) for key, x in value.items())
+    return value is None or isinstance(value, int | float | str | np.number)
 
 
 def _number(rate: object) -> float | None:

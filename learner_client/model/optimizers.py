@@ -20,6 +20,10 @@ _WRAPPED: Final = (
     *("optimizer", "_optimizer", "optim", "_optim", "base_optimizer", "_base_optimizer"),
     *("inner_optimizer", "optimizers"),
 )
+_KNOWN_LIBRARIES: Final = (
+    *("torch", "torchao", "torchtitan", "accelerate"),
+    *("lightning", "lightning_fabric", "pytorch_lightning"),
+)
 
 
 def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
@@ -47,6 +51,12 @@ def hookable_layers(optimizer: Optimizer) -> list[Optimizer]:
     inner = wrapped_by(optimizer)
     own = [optimizer] if runs_hooks and has_hooks else []
     return own + (hookable_layers(inner[-1]) if inner else [])
+
+
+def has_own_state_dict(optimizer: Optimizer) -> bool:
+    """Whether an optimizer may save more than its parameters' state and its groups."""
+    module = getattr(getattr(type(optimizer), "state_dict", None), "__module__", "torch")
+    return module.partition(".")[0] not in _KNOWN_LIBRARIES
 
 
 def is_partitioned(optimizer: Optimizer) -> bool:

@@ -6,6 +6,7 @@ The settings import this module, so it loads a class, and with it NumPy, only on
 from __future__ import annotations
 
 import functools
+import inspect
 import pkgutil
 from pathlib import Path
 from typing import Any, Final
@@ -46,6 +47,13 @@ def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` h
     base = pkgutil.resolve_name("decoupled_diloco.outer:OuterOptimizer")
     if not (isinstance(loaded, type) and issubclass(loaded, base)):
         raise _missing(name, f"{place} is no subclass of OuterOptimizer; mend its entry point")
+    if "self" in inspect.signature(loaded.step).parameters:
+        raise _missing(name, f"the step of {place} is no class method; mend its package")
+    settings = pkgutil.resolve_name("decoupled_diloco.settings:RunSettings").__dataclass_fields__
+    if unknown := ", ".join(sorted(loaded.defaults.keys() - settings.keys())):
+        raise _missing(
+            name, f"the defaults of {place} name {unknown}, which is no setting of [run]"
+        )
     return loaded
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from torch.optim import SGD, AdamW
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
@@ -261,3 +261,49 @@ def test_bad_arguments_are_refused(has_optimizer, options, message):
     model = make_model()
     with pytest.raises(UsageError, match=message):
         alone(model, AdamW(model.parameters()) if has_optimizer else None, **options)
+
+
+def test_momentum_that_a_schedule_cycles_continues(tmp_path):
+    def run(folder, num_steps):
+        model = make_model()
+        optimizer = AdamW(model.parameters())
+        cycle = OneCycleLR(optimizer, 0.1, total_steps=20)
+        with alone(model, optimizer, checkpoints=folder, stateful={"cycle": cycle}):
+            for _ in range(num_steps):
+                descend(model, optimizer)
+                cycle.step()
+        return flat(model)
+
+    run(tmp_path / "parts", 3)
+    assert torch.equal(run(tmp_path / "parts", 3), run(tmp_path / "whole", 6))
+
+
+def test_a_scheduler_keeps_its_position_and_takes_its_options_from_the_script(tmp_path):
+    class Own(Holder):
+        def __init__(self, optimizer, peak):
+            self.optimizer, self.state = optimizer, {"peak": peak, "step": 0}
+
+    for length, peak, position in ((20, 0.1, 0), (200, 0.01, 1)):
+        model = make_model()
+        optimizer = AdamW(model.parameters())
+        cosine, own = CosineAnnealingLR(optimizer, length), Own(optimizer, peak)
+        with alone(model, optimizer, checkpoints=tmp_path, stateful={"a": cosine, "b": own}):
+            assert (cosine.T_max, cosine.last_epoch) == (length, position)
+            assert own.state == {"peak": peak, "step": position}
+            descend(model, optimizer)
+            cosine.step()
+            own.state["step"] += 1
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_an_optimizer_with_its_own_state_dict_is_to_be_named(tmp_path, caplog, is_named):
+    class Counting(AdamW):
+        def state_dict(self):
+            return super().state_dict() | {"count": 1}
+
+    optimizer = Counting((model := make_model()).parameters())
+    with alone(
+        model, optimizer, checkpoints=tmp_path, stateful={"o": optimizer} if is_named else {}
+    ):
+        descend(model, optimizer)
+    assert mentions(caplog.text, "Counting", "stateful") != is_named
