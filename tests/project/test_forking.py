@@ -119,7 +119,8 @@ def test_a_launcher_forks_its_children_with_different_random_states(script, tmp_
         "open(os.environ['RANK'], 'w').write(json.dumps([os.getppid(), *draws]))"
     )
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    with subprocess.Popen([*torchrun, path], cwd=tmp_path) as launcher:
+    one_seed = os.environ | {"PYTHONHASHSEED": "0"}  # Otherwise only rank 0 is forked.
+    with subprocess.Popen([*torchrun, path], cwd=tmp_path, env=one_seed) as launcher:
         assert launcher.wait() == 0
     first, second = (json.loads((tmp_path / rank).read_text()) for rank in "01")
     assert first[0] == second[0] == launcher.pid
