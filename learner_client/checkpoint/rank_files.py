@@ -17,7 +17,7 @@ import torch
 from learner_client.checkpoint import locations, resharding
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
-from learner_client.checkpoint.resharding import Box, Kind, Piece, Shard, shape_of, whole_box
+from learner_client.checkpoint.resharding import Box, Kind, Piece, TensorShard, shape_of, whole_box
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
 from learner_client.model.inner_state import parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
@@ -132,7 +132,7 @@ class ShardReader:
         return self._assemble("model", self._pieces[name], box)
 
     def inner(
-        self, shards: Mapping[str, Shard], *, world_size: int, is_partitioned: bool
+        self, shards: Mapping[str, TensorShard], *, world_size: int, is_partitioned: bool
     ) -> NotedTensors:
         """Returns the optimizer state for these parameters. Raises as `resharding.select`."""
         source = self._ranks[self._source]
@@ -150,7 +150,7 @@ class ShardReader:
             own = self.file(self._source).inner
             return noted(own, notes_of(own))
         saved = [
-            {name: Shard(name, self.shapes[name], box) for name, box in x["boxes"].items()}
+            {name: TensorShard(name, self.shapes[name], box) for name, box in x["boxes"].items()}
             for x in self._ranks
         ]
         wholes = resharding.combine(saved, [_kinds_in(x) for x in self._ranks])

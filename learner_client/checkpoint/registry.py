@@ -26,7 +26,7 @@ from learner_client.checkpoint import resharding
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import Tensors, flatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of
-from learner_client.checkpoint.resharding import Box, Shard, whole_box
+from learner_client.checkpoint.resharding import Box, TensorShard, whole_box
 from learner_client.checkpoint.stateful import Stateful, StatefulObjects
 from learner_client.checkpoint.training_state import (
     COPY_MARK,
@@ -288,7 +288,7 @@ class Registry:
             else:  # A buffer may grow in training, which must not cost the optimizer state.
                 _LOG.warning("%s is not restored: the checkpoint has none of that shape", name)
             if isinstance(tensor, nn.Parameter):
-                shards[name] = Shard(name, shape, boxes[name])
+                shards[name] = TensorShard(name, shape, boxes[name])
         size = self._world_size
         inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
         restore_inner, own = self._prepared(inner), reader.file()

@@ -26,7 +26,7 @@ Kind = tuple[Sequence[int], str, str]
 """The shape, dtype and digest of a rank's tensor. The digest is empty if it has no replica."""
 
 
-class Shard(NamedTuple):
+class TensorShard(NamedTuple):
     """A rank's box of a tensor, which has this name and shape in the whole model."""
 
     name: str
@@ -72,7 +72,7 @@ def renamed(key: str, name: str) -> str:
 
 
 def combine(
-    shards: Sequence[Mapping[str, Shard]], states: Sequence[Mapping[str, Kind]]
+    shards: Sequence[Mapping[str, TensorShard]], states: Sequence[Mapping[str, Kind]]
 ) -> dict[str, Whole]:
     """Returns the tensors that hold the states of all ranks.
 
@@ -80,7 +80,7 @@ def combine(
         shards: each rank's parameters, by its own names for them.
         states: each rank's state, by its own keys.
     """
-    alone: dict[str, list[tuple[Whole, Shard | None, str]]] = defaultdict(list)
+    alone: dict[str, list[tuple[Whole, TensorShard | None, str]]] = defaultdict(list)
     for rank, state in enumerate(states):
         for key, (shape, dtype, digest) in state.items():
             shard = shards[rank].get(parameter_of(key))
@@ -97,7 +97,7 @@ def combine(
     return found
 
 
-def _joined(held: Sequence[tuple[Whole, Shard | None, str]]) -> Whole | None:
+def _joined(held: Sequence[tuple[Whole, TensorShard | None, str]]) -> Whole | None:
     """Returns the whole tensor that the first replica of each box forms, if they form one."""
     first, shard, _ = held[0]
     if any(own.dtype != first.dtype for own, _, _ in held):
@@ -123,7 +123,7 @@ def _joined(held: Sequence[tuple[Whole, Shard | None, str]]) -> Whole | None:
 
 def select(
     shapes: Mapping[str, Sequence[int]],
-    shards: Mapping[str, Shard],
+    shards: Mapping[str, TensorShard],
     *,
     elsewhere: Container[str] = (),
     rank: int | None = None,
@@ -165,7 +165,7 @@ def select(
     return taken | own
 
 
-def names_by_whole(shards: Mapping[str, Shard]) -> dict[str, list[str]]:
+def names_by_whole(shards: Mapping[str, TensorShard]) -> dict[str, list[str]]:
     """Returns a rank's own names for each of its parameters. Tied weights may have several."""
     names: dict[str, list[str]] = {}
     for name, shard in shards.items():

@@ -34,7 +34,15 @@ from learner_client.checkpoint.rank_files import (
     remove_leftovers,
 )
 from learner_client.checkpoint.registry import Extent, Registry
-from learner_client.checkpoint.resharding import Box, Kind, Piece, Shard, Whole, renamed, shape_of
+from learner_client.checkpoint.resharding import (
+    Box,
+    Kind,
+    Piece,
+    TensorShard,
+    Whole,
+    renamed,
+    shape_of,
+)
 from learner_client.checkpoint.training_state import COPY_MARK, OBJECT_MARK, TrainingState
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
@@ -73,7 +81,7 @@ class IslandRegistry(Registry):
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="island-checkpoint")
         self._calls, self._transfers = calls, StateTransfers(calls, parameters.carrier)
         self._whole = model = parameters.model
-        self._shards: list[dict[str, Shard]] = [{} for _ in range(ranks.world_size)]
+        self._shards: list[dict[str, TensorShard]] = [{} for _ in range(ranks.world_size)]
         for name, placement in model.placements.items():
             for box, holders in placement.items():
                 for rank, own_name in holders:
@@ -220,7 +228,7 @@ class IslandRegistry(Registry):
             notes = dict(notes_of(inner))
             notes["forms"] = {self._whole_key(k): x for k, x in notes.get("forms", {}).items()}
             rows = self._ranks.share((self._own, self._on_each(lambda: self._kinds(inner)), notes))
-            shards = [{name: Shard(*x) for name, x in own.items()} for own, _, _ in rows]
+            shards = [{name: TensorShard(*x) for name, x in own.items()} for own, _, _ in rows]
             wholes = resharding.combine(shards, [kinds for _, kinds, _ in rows])
             given = {key: _one_per_box(key, whole) for key, whole in wholes.items()}
             keys = [x.key for whole in given.values() for x in whole.pieces if x.rank == self._rank]
@@ -282,8 +290,8 @@ class IslandRegistry(Registry):
     def _box_of(self, name: str, tensor: Tensor) -> Box:
         return [list(extent) for extent in box_of(name, tensor)]
 
-    def _shard(self, name: str, box: Sequence[Sequence[int]]) -> Shard:
-        return Shard(name, list(self._whole.specs[name].shape), list(map(list, box)))
+    def _shard(self, name: str, box: Sequence[Sequence[int]]) -> TensorShard:
+        return TensorShard(name, list(self._whole.specs[name].shape), list(map(list, box)))
 
     def _whole_key(self, key: str) -> str:
         return renamed(key, self._whole.name_of(parameter_of(key)))

@@ -12,7 +12,7 @@ from learner_client.train.sources.token_shards import Ids
 from learner_client.train.tokens.index import DIGESTS_FILE, ShardIndex, gather
 from learner_client.train.tokens.parts import Part
 from learner_client.train.tokens.plan import Plan
-from learner_client.train.tokens.shards import Shard
+from learner_client.train.tokens.shards import TokenShard
 from learner_client.train.tokens.splitting import (
     MAX_HELD_OUT,
     hold_out_ends,
@@ -62,7 +62,9 @@ def assemble(
     return num_tokens, write_ids(folder / HELD_OUT_FILE, held_out, dtype)
 
 
-def _by_source(shards: list[Shard], shares: list[float]) -> tuple[list[Shard], list[float]]:
+def _by_source(
+    shards: list[TokenShard], shares: list[float]
+) -> tuple[list[TokenShard], list[float]]:
     """Without weights, all shards form one source."""
     if empty := set(range(len(shares))) - {x.source for x in shards}:
         raise UsageError(
@@ -72,7 +74,7 @@ def _by_source(shards: list[Shard], shares: list[float]) -> tuple[list[Shard], l
     return (shards, shares) if shares else ([dataclasses.replace(x, source=0) for x in shards], [1])
 
 
-def _sample(shards: Sequence[Shard], scratch: Path) -> Iterable[Ids]:
+def _sample(shards: Sequence[TokenShard], scratch: Path) -> Iterable[Ids]:
     total = sum(x.num_tokens for x in shards)
     if total < 2:
         raise UsageError(Reason.DATA_EMPTY, "held_out_data has no text; give other files")

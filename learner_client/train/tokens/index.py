@@ -18,7 +18,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.train.sources.streams import DataFile
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
-from learner_client.train.tokens.shards import DIGEST_BYTES, Shard, digest_of
+from learner_client.train.tokens.shards import DIGEST_BYTES, TokenShard, digest_of
 
 INDEX_FILE: Final = "shards.json"
 DIGESTS_FILE: Final = "digests.bin"
@@ -34,7 +34,7 @@ class ShardIndex:
         shares: the fraction of the samples that each source gives.
     """
 
-    def __init__(self, folder: Path, shards: Sequence[Shard], shares: Sequence[float]) -> None:
+    def __init__(self, folder: Path, shards: Sequence[TokenShard], shares: Sequence[float]) -> None:
         self.folder = folder
         self.shards = shards
         self.shares = shares
@@ -46,7 +46,7 @@ class ShardIndex:
         """Reads ``shards.json``. Raises OSError, or ValueError if it is malformed."""
         try:
             values = json.loads((folder / INDEX_FILE).read_bytes())
-            shards = [Shard(**x) for x in values["shards"]]
+            shards = [TokenShard(**x) for x in values["shards"]]
             # The hash vouches for all other fields.
             if not all(isinstance(x.location, str) and 0 <= x.offset < 1 << 32 for x in shards):
                 raise ValueError("a location or an offset is invalid")
@@ -69,7 +69,7 @@ class ShardIndex:
         """Reads and verifies a block of the shard with this number.
 
         Raises:
-            UsageError: DATA_MISMATCH if the shard has changed; and as `Shard.read`.
+            UsageError: DATA_MISMATCH if the shard has changed; and as `TokenShard.read`.
         """
         shard, start = self.shards[number], block * BLOCK_TOKENS
         if number not in self._verified:
@@ -87,7 +87,7 @@ class ShardIndex:
         return DataFile.at(str(self.folder / DIGESTS_FILE)).read_range(start, count * DIGEST_BYTES)
 
 
-def gather(shards: Sequence[Shard], parts: Path, folder: Path) -> list[Shard]:
+def gather(shards: Sequence[TokenShard], parts: Path, folder: Path) -> list[TokenShard]:
     """Brings the shards that were written to ``parts`` into a corpus folder."""
     result = list(shards)
     for number, shard in enumerate(shards):

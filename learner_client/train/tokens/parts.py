@@ -18,7 +18,7 @@ from learner_client.train.sources.reading import Reading, TokenReader
 from learner_client.train.sources.streams import OnBytes
 from learner_client.train.sources.summary import Summary
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
-from learner_client.train.tokens.shards import DTYPES, Shard, digest_of, dtype_for
+from learner_client.train.tokens.shards import DTYPES, TokenShard, digest_of, dtype_for
 
 PART_BYTES: Final = 1 << 25
 """Stored bytes of small files that are read together. The hash of an index depends on it."""
@@ -35,7 +35,7 @@ class Part:
         summary: the files that were read.
     """
 
-    shard: Shard
+    shard: TokenShard
     digests: str
     highest: int
     summary: Summary
@@ -88,7 +88,7 @@ def finished_part(task: Task, reading: Reading, folder: Path) -> Part | None:
     """Returns the result that `run_task` left in a folder, if there is one."""
     try:
         values = json.loads((folder / f"{task.key(reading)}.json").read_bytes())
-        shard, summary = Shard(**values["shard"]), Summary.from_mapping(values["summary"])
+        shard, summary = TokenShard(**values["shard"]), Summary.from_mapping(values["summary"])
         part = Part(**{**values, "shard": shard, "summary": summary})
     except (OSError, ValueError, TypeError, KeyError):
         return None
@@ -135,7 +135,7 @@ def _part(
     reader: TokenReader, blocks: Iterable[Ids], location: str, dtype: np.dtype[Any], offset: int
 ) -> Part:
     digests = b"".join(map(digest_of, blocks))
-    shard = Shard(
+    shard = TokenShard(
         location=location,
         dtype=dtype.str,
         offset=offset,

@@ -34,7 +34,7 @@ def digest_of(block: Ids) -> bytes:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Shard:
+class TokenShard:
     """Token ids in one file.
 
     Attributes:
@@ -83,7 +83,7 @@ class Shard:
 class Concatenation:
     """Numbers the training tokens of several shards consecutively."""
 
-    def __init__(self, shards: Sequence[Shard]) -> None:
+    def __init__(self, shards: Sequence[TokenShard]) -> None:
         self._starts = [0, *itertools.accumulate(x.num_trained for x in shards)]
 
     def __len__(self) -> int:

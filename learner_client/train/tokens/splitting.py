@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from learner_client.train.sources.token_shards import Ids
-from learner_client.train.tokens.shards import DTYPES, Concatenation, Shard
+from learner_client.train.tokens.shards import DTYPES, Concatenation, TokenShard
 
 MAX_HELD_OUT: Final = 1 << 22
 """Held-out tokens of an indexed corpus, or of a separate split."""
@@ -29,7 +29,9 @@ def spread(num_all: int, num_held_out: int) -> tuple[list[range], list[range]]:
     return train, held_out
 
 
-def hold_out_ends(shards: Sequence[Shard], fraction: float, shares: Sequence[float]) -> list[Shard]:
+def hold_out_ends(
+    shards: Sequence[TokenShard], fraction: float, shares: Sequence[float]
+) -> list[TokenShard]:
     """Holds out the ends of evenly spaced shards, so that the sources have their ``shares``.
 
     No source gives more than ``fraction`` of its tokens, apart from rounding.
@@ -46,7 +48,7 @@ def hold_out_ends(shards: Sequence[Shard], fraction: float, shares: Sequence[flo
     return result
 
 
-def read_spans(shards: Sequence[Shard], folder: Path, spans: Iterable[range]) -> Iterator[Ids]:
+def read_spans(shards: Sequence[TokenShard], folder: Path, spans: Iterable[range]) -> Iterator[Ids]:
     """Yields spans of the concatenated shards, block by block."""
     whole = Concatenation(shards)
     for span in spans:
