@@ -16,8 +16,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from examples.common import SAMPLES, train_step
-from learner_client import Learner, OptimizerState, UsageError
-from learner_client import learner as learner_module
+from learner_client import Learner, OptimizerState, UsageError, session
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
 from learner_client.sync.state_manager import StateOptions
@@ -301,7 +300,7 @@ def test_recover_comes_from_the_argument_then_the_variable_then_is_peer(
     monkeypatch.setenv("DILOCO_RECOVER", variable)
     modes = []
     monkeypatch.setattr(
-        learner_module,
+        session,
         "StateOptions",
         lambda **given: modes.append(given["recover"]) or StateOptions(**given),
     )
