@@ -45,7 +45,7 @@ def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` h
     except Exception as error:
         raise _missing(name, f"{place} cannot be loaded ({error!r}); mend its package") from error
     base = pkgutil.resolve_name("decoupled_diloco.outer:OuterOptimizer")
-    if not (isinstance(loaded, type) and issubclass(loaded, base)):
+    if base not in getattr(loaded, "__mro__", ()):
         raise _missing(name, f"{place} is no subclass of OuterOptimizer; mend its entry point")
     if "self" in inspect.signature(loaded.step).parameters:
         raise _missing(name, f"the step of {place} is no class method; mend its package")

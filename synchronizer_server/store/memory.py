@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
 from synchronizer_server.core.records import RoundRecord
@@ -126,6 +127,9 @@ class MemoryStore(RoundStore):
         if record is not None:
             self.commit(record, {})
 
+    def write_ahead(self, fragment: int, entry: LogEntry) -> None:
+        """See ``RoundStore.write_ahead``; there is no time to save."""
+
     def commit(
         self,
         record: RoundRecord,
@@ -171,6 +175,9 @@ class MemoryStore(RoundStore):
         self._logs.created.clear()
         for file in self._files.contents.keys() - self._logs.needed():
             del self._files.contents[file]
+
+    def flush(self) -> None:
+        """See ``RoundStore.flush``."""
 
     def read_buffers(self) -> BufferSet | None:
         """See ``RoundStore.read_buffers``."""
