@@ -168,6 +168,15 @@ async def assemble(
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
+    return await _start(engine, resources, loaded, before_serving)
+
+
+async def _start(
+    engine: Engine,
+    resources: Resources,
+    loaded: Loaded | None,
+    before_serving: Callable[[], Awaitable[None]] | None,
+) -> Assembled:
     await _open_term(engine, resources, loaded)
     if before_serving is not None:
         await before_serving()

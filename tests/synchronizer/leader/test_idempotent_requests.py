@@ -8,6 +8,7 @@ import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.v1.admin_pb2 import SetQuorumRequest
 from synchronizer_server.leader.idempotency import IdempotentRequests
 
 pytestmark = pytest.mark.asyncio
@@ -22,7 +23,7 @@ async def settle() -> None:
 async def test_request_that_failed_after_a_disconnect_can_be_retried() -> None:
     once, may_end, tries = IdempotentRequests(), asyncio.Event(), 0
 
-    async def work() -> pb.SetQuorumResponse:
+    async def work(_) -> pb.SetQuorumResponse:
         nonlocal tries
         tries += 1
         await may_end.wait()
@@ -30,14 +31,14 @@ async def test_request_that_failed_after_a_disconnect_can_be_retried() -> None:
             raise DilocoError(Reason.UNAVAILABLE, "not now")
         return pb.SetQuorumResponse(quorum=2)
 
-    asking = asyncio.ensure_future(once.do("quorum", "a", work))
+    asking = asyncio.ensure_future(once.do(work, SetQuorumRequest(request_id="a")))
     await settle()
     asking.cancel()
     await asyncio.gather(asking, return_exceptions=True)
     may_end.set()
     await settle()
-    assert (await once.do("quorum", "a", work)).quorum == 2
-    assert (await once.do("quorum", "a", work)).quorum == 2
+    assert (await once.do(work, SetQuorumRequest(request_id="a"))).quorum == 2
+    assert (await once.do(work, SetQuorumRequest(request_id="a"))).quorum == 2
     assert tries == 2
 
 
@@ -45,7 +46,7 @@ async def test_waiters_share_one_failure_and_do_not_affect_a_retry() -> None:
     once, ends = IdempotentRequests(), [asyncio.Event(), asyncio.Event()]
     tries = 0
 
-    async def work() -> pb.SetQuorumResponse:
+    async def work(_) -> pb.SetQuorumResponse:
         nonlocal tries
         tries += 1
         number = tries
@@ -56,9 +57,9 @@ async def test_waiters_share_one_failure_and_do_not_affect_a_retry() -> None:
 
     async def ask() -> pb.SetQuorumResponse:
         try:
-            return await once.do("quorum", "a", work)
+            return await once.do(work, SetQuorumRequest(request_id="a"))
         except DilocoError:
-            return await once.do("quorum", "a", work)
+            return await once.do(work, SetQuorumRequest(request_id="a"))
 
     asking = [asyncio.ensure_future(ask()) for _ in range(3)]
     await settle()
