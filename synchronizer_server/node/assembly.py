@@ -168,10 +168,10 @@ async def assemble(
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
-    return await _start(engine, resources, loaded, before_serving)
+    return await _begin_serving(engine, resources, loaded, before_serving)
 
 
-async def _start(
+async def _begin_serving(
     engine: Engine,
     resources: Resources,
     loaded: Loaded | None,
