@@ -124,7 +124,7 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_handlers_left_behind() -> Iterator[None]:
-    """Commands that run in this process install signal handlers for the rest of its life."""
+    """Commands that run in this process install signal handlers and never remove them."""
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     yield
     for number, handler in handlers.items():
