@@ -169,6 +169,7 @@ class ControlResponse(_message.Message):
     UPDATE_BYTES_FIELD_NUMBER: _builtins.int
     STAGED_BYTES_FIELD_NUMBER: _builtins.int
     IS_WHOLE_FIELD_NUMBER: _builtins.int
+    SAMPLE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The command whose result this is; 0 for a heartbeat, or for squares that await an answer."""
     reason: _builtins.str
@@ -181,6 +182,10 @@ class ControlResponse(_message.Message):
     """Size of a prepared update."""
     is_whole: _builtins.bool
     """True if a prepared version has no log entry, so that its update is the whole range."""
+    sample: _builtins.bytes
+    """With the squares of an expected range: its sampled elements, as little-endian fp32. Empty before
+    release 0.4.0.
+    """
     @_builtins.property
     def info(self) -> Global___ShardInfo:
         """With the result of a hello, and with every heartbeat."""
@@ -210,10 +215,11 @@ class ControlResponse(_message.Message):
         update_bytes: _builtins.int = ...,
         staged_bytes: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         is_whole: _builtins.bool = ...,
+        sample: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "sample", b"sample", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
