@@ -106,6 +106,7 @@ class Reason(StrEnum):
     NO_DONOR = "NO_DONOR"
     RECOVERY_VOID = "RECOVERY_VOID"
     LEASE_LOST = "LEASE_LOST"
+    DATA_SET_ASIDE = "DATA_SET_ASIDE"
     SNAPSHOT_FAILED = "SNAPSHOT_FAILED"
     SNAPSHOT_NOT_FOUND = "SNAPSHOT_NOT_FOUND"
     # health of the training
@@ -234,6 +235,7 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.NO_DONOR: _LATER,
     Reason.RECOVERY_VOID: _DROPPED,
     Reason.LEASE_LOST: _DROPPED,
+    Reason.DATA_SET_ASIDE: _DROPPED,
     Reason.SNAPSHOT_FAILED: Entry(status="ABORTED", exit_code=EXIT_STORAGE, retry=True),
     Reason.SNAPSHOT_NOT_FOUND: Entry(status="NOT_FOUND", exit_code=EXIT_USAGE),
     Reason.FRESH_STATE: _DROPPED,

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.records import DataLease, DataRange
 
 WAIT_FOR_ROOM: Final = "staging room"
 WAIT_FOR_VALIDATION: Final = "validation"
@@ -148,6 +148,16 @@ class DataRequested(Event):
     learner_id: str
     incarnation: Incarnation
     request_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataFailed(Event):
+    """A learner's script raised on these samples, after so many steps of its process."""
+
+    learner_id: str
+    incarnation: Incarnation
+    ranges: tuple[DataRange, ...]
+    num_steps: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

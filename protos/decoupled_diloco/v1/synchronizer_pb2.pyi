@@ -2159,10 +2159,14 @@ class LeaveRequest(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    FAILED_ON_FIELD_NUMBER: _builtins.int
+    FAILED_AFTER_STEPS_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     reason: _builtins.str
     """Why it leaves."""
+    failed_after_steps: _builtins.int
+    """With `failed_on`: the inner steps that this process had taken."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -2171,6 +2175,12 @@ class LeaveRequest(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock."""
 
+    @_builtins.property
+    def failed_on(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataLease]:
+        """If its script raised an exception: the parts of its data leases that the script had been given
+        and had not trained on yet.
+        """
+
     def __init__(
         self,
         *,
@@ -2178,10 +2188,12 @@ class LeaveRequest(_message.Message):
         incarnation: _types_pb2.Incarnation | None = ...,
         reason: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
+        failed_on: _abc.Iterable[Global___DataLease] | None = ...,
+        failed_after_steps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "failed_after_steps", b"failed_after_steps", "failed_on", b"failed_on", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
