@@ -1,11 +1,11 @@
-"""The base class of the trainer callbacks, which holds a learner for one training run."""
+"""The adapter between a trainer and a run, on which all trainer integrations are built."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
@@ -22,16 +22,27 @@ from learner_client.core.connection import State
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
+from learner_client.model.parts import Model, parts_of
 from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
 
 
 class LearnerCallback:
-    """Joins the run once a trainer has created its optimizers.
+    """Makes a trainer a learner. Call it from the trainer's loop, or subclass it for its hooks.
 
-    A trainer with several ranks joins as an ``Island``. Used as a context manager, the callback
-    leaves the run on any exception.
+    ::
+
+        with LearnerCallback() as diloco:
+            diloco.join(model, optimizer)
+            diloco.drive_scheduler(scheduler, span_of(scheduler))
+            for batch in loader:
+                ...  # the trainer's step
+                if diloco.end_step(batch.numel(), loss.item()):
+                    break
+
+    A trainer with several ranks joins as an ``Island``, and all ranks make the same calls. The end
+    of the ``with`` block leaves the run, also on an exception.
 
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
@@ -44,6 +55,14 @@ class LearnerCallback:
 
     Attributes:
         splits_batches: whether the trainer itself splits a stream's batches over its ranks.
+        split_data: the argument. A subclass does the splitting, because it knows the loader.
+        stretch_schedule: the argument.
+        while_joined: an ``ExitStack`` for changes to the trainer, which leaving the run undoes.
+        figures: the fleet's figures for the trainer's log. It exists after the join, as do the
+            following attributes.
+        run_steps: the run's length in inner steps of a typical learner, or 0 if it has no end.
+        fleet_steps: the fleet's progress in the same unit. A schedule that is no ``LRScheduler``
+            can follow it.
     """
 
     splits_batches: ClassVar[bool] = False
@@ -57,10 +76,10 @@ class LearnerCallback:
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
-        self._stretch_schedule = stretch_schedule
-        self._split_data = split_data
+        self.stretch_schedule = stretch_schedule
+        self.split_data = split_data
         self._learner: Learner | Island | None = None
-        self._joined = contextlib.ExitStack()
+        self.while_joined = contextlib.ExitStack()
 
     @property
     def learner(self) -> Learner | Island:
@@ -85,51 +104,71 @@ class LearnerCallback:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._joined.__exit__(kind, error, trace)
+        self.while_joined.__exit__(kind, error, trace)
 
-    def _join(
+    def join(
         self,
-        parts: Sequence[nn.Module],
-        optimizers: Sequence[Optimizer],
+        model: Model,
+        optimizers: Optimizer | Sequence[Optimizer],
         *,
-        is_resumed: bool,
+        is_resumed: bool = False,
         data_parallel: tuple[int, int] | None = None,
+        placement: Callable[[str, nn.Parameter], Any] | None = None,
         **usual: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
-        """Joins the run. Arguments and environment variables override the ``usual`` options.
+        """Joins the run, and writes the published parameters into the model.
 
-        ``parts`` holds the model, or this rank's pipeline stages.
+        Call it after the trainer has loaded its own checkpoint, and before its first step.
+
+        Args:
+            model: the model with its wrappers, or a list of this rank's pipeline stages.
+            optimizers: the torch optimizers whose state is kept. They are not hooked.
+            is_resumed: whether the trainer has restored their state, which then stays.
+            data_parallel: as for ``Island``.
+            placement: as for ``Island``. With it, a single process joins as an island too.
+            **usual: arguments of ``Learner`` that suit this trainer. The constructor's arguments
+                and the ``DILOCO_*`` variables override them.
+
+        Raises:
+            DilocoError: as creating and entering a ``Learner``.
         """
-        # A trainer may restart after an exception without notifying callbacks.
-        self._joined.close()
-        model: Any = parts[0] if len(parts) == 1 else parts
-        options = {"inner_state": OptimizerState(model, optimizers), **self._options}
+        self.leave()  # A trainer may restart after an exception without notifying callbacks.
+        parts = parts_of(model)
+        whole: Any = parts[0] if len(parts) == 1 else parts
+        placement = self._options.get("placement") or placement
+        placed: dict[str, Any] = {} if placement is None else {"placement": placement}
+        state = OptimizerState(whole, optimizers, **placed)
+        options = {"inner_state": state, **self._options, **placed}
         environ = os.environ if options.get("environ") is None else options["environ"]
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
-        if is_sharded or _has_several_ranks():
+        if placed or is_sharded or _has_several_ranks():
             options.setdefault("data_parallel", data_parallel)
-            learner = Island(model, **options)
+            learner = Island(whole, **options)
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
-            learner = Learner(model, **options)
-        if is_resumed:  # The trainer's checkpoint has the optimizer state.
+            learner = Learner(whole, **options)
+        if is_resumed:
             learner.assume_restored()
-        self._joined.enter_context(learner)
+        self.while_joined.enter_context(learner)
         self._learner = learner
-        self._figures = Figures(self._learner)
+        self.figures = Figures(self._learner)
         run = self._learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.
         self._round_steps = run.sync_interval / len(self._learner.status.versions)
-        self._run_steps = run.total_global_steps * self._round_steps
+        self.run_steps = run.total_global_steps * self._round_steps
         self._global_step = self._learner.global_step
-        self._progress = self._global_step * self._round_steps
+        self.fleet_steps = self._global_step * self._round_steps
         self._schedules: list[tuple[FleetSchedule, float]] = []
 
-    def _fetch_num_learners(self) -> int:
+    def leave(self) -> None:
+        """Leaves the run, as the end of the ``with`` block does. Idempotent."""
+        self.while_joined.close()
+
+    def fetch_num_learners(self) -> int:
         """Returns the run's number of learners before joining. All ranks must call it."""
         options = self._options
 
@@ -148,39 +187,65 @@ class LearnerCallback:
             return Ranks(options.get("rank_timeout_s", 1800.0)).on_root(fetch, may_wait=True)
         return fetch()
 
-    def _drive_scheduler(
+    def drive_scheduler(
         self, scheduler: LRScheduler, span: Span | None, *, period: float = 1
     ) -> None:
-        """Drives a scheduler by the fleet's progress, one step per ``period`` inner steps."""
-        run_length = self._run_steps / period if self._stretch_schedule else 0
+        """Moves a scheduler with the fleet's progress. Its own ``step`` does nothing meanwhile.
+
+        Args:
+            scheduler: one for which `schedule.can_follow` is true.
+            span: its phases from `schedule.span_of`, which are stretched to the run. With None,
+                the schedule keeps its length.
+            period: inner steps per step of the scheduler.
+        """
+        run_length = self.run_steps / period if self.stretch_schedule else 0
         is_complete = 0 < self.learner.settings.total_global_steps <= self._global_step
-        if span and not is_complete and self._progress / period >= (run_length or span.length):
+        if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
             _LOG.warning(
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
                 "at its final rate; raise max_steps or the length of the schedule"
             )
         schedule = FleetSchedule(scheduler, span, run_length)
-        self._joined.callback(schedule.release)
+        self.while_joined.callback(schedule.release)
         self._schedules.append((schedule, period))
-        schedule.follow(self._progress / period)
+        schedule.follow(self.fleet_steps / period)
 
-    def _limit_run(self, max_steps: float) -> None:
-        """Ends schedules at the trainer's own step limit if that precedes the end of the run."""
-        if max_steps < self._run_steps:
+    def limit_run(self, max_steps: float) -> None:
+        """Declares the trainer's own step limit, before `drive_scheduler`.
+
+        If it precedes the end of the run, schedules end there, and a warning says so.
+        """
+        if max_steps < self.run_steps:
             _LOG.warning(
                 "the trainer stops after %d steps and the run takes about %d, so the learning-rate "
                 "schedule ends early; raise max_steps, or lower the run's total_global_steps",
                 max_steps,
-                self._run_steps,
+                self.run_steps,
             )
-            self._run_steps = max_steps
+            self.run_steps = max_steps
 
-    def _step(
-        self, num_tokens: int, loss: float | None, num_samples: int | None = None, *, is_last: bool
+    def end_step(
+        self,
+        num_tokens: int,
+        loss: float | None = None,
+        num_samples: int | None = None,
+        *,
+        is_last: bool = False,
     ) -> bool:
-        """Ends an inner step. Returns True if the run is complete or this learner is draining.
+        """Ends an inner step. Call it after each optimizer step, not after each accumulated batch.
 
-        ``is_last`` means that the trainer has reached its own step limit.
+        Args:
+            num_tokens: as for ``Learner.step``.
+            loss: as for ``Learner.step``.
+            num_samples: as for ``Learner.step``.
+            is_last: whether the trainer has reached its own step limit.
+
+        Returns:
+            True if the trainer must stop, because the run is complete or this learner is draining.
+            Then, and with ``is_last``, the model holds the published parameters.
+
+        Raises:
+            DilocoError: as ``Learner.step``.
         """
         learner = self.learner
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
@@ -196,11 +261,11 @@ class LearnerCallback:
         global_step = self.learner.global_step
         reached = global_step * self._round_steps
         if global_step == self._global_step:
-            self._progress = min(self._progress + 1, reached + self._round_steps)
+            self.fleet_steps = min(self.fleet_steps + 1, reached + self._round_steps)
         else:
-            self._global_step, self._progress = global_step, reached
+            self._global_step, self.fleet_steps = global_step, reached
         for schedule, period in self._schedules:
-            schedule.follow(self._progress / period)
+            schedule.follow(self.fleet_steps / period)
 
 
 def _has_several_ranks() -> bool:

@@ -49,7 +49,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
     ) -> None:
         """Prepares to split the data of the Trainer that is being created."""
         # No hook receives the Trainer or runs before it plans its epochs by the loader's length.
-        frame = inspect.currentframe() if self._split_data else None
+        frame = inspect.currentframe() if self.split_data else None
         while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
             frame = frame.f_back
         if frame is not None:
@@ -61,7 +61,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         make_loader = trainer.get_train_dataloader
         # Callbacks that report to trackers must find the fleet's figures in the log.
         trainer.callback_handler.callbacks.insert(0, self)
-        if self._split_data:
+        if self.split_data:
             self._split_loader_of(trainer)
         try:
             yield
@@ -82,7 +82,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 "the Trainer's DeepSpeed, FSDP1 and Megatron-LM are not supported, whether its "
                 "arguments or `accelerate launch` turn them on; use DDP or FSDP2"
             )
-        if self._split_data and self._loader_of is None:
+        if self.split_data and self._loader_of is None:
             raise _conflict(
                 "split_data needs the callback before training starts; pass it to the Trainer's "
                 "constructor, or use `with diloco.added_to(trainer)` instead of add_callback"
@@ -100,10 +100,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._loss: float | None = None
         optimizer = kwargs["optimizer"]
         # With save_only_model, a checkpoint has no optimizer state.
-        self._join([kwargs["model"]], [optimizer], is_resumed=is_resumed and bool(optimizer.state))
+        self.join(kwargs["model"], optimizer, is_resumed=is_resumed and bool(optimizer.state))
         run = self.learner.settings
         if run.data_mode == "leases":
-            self._joined.close()
+            self.leave()
             raise _conflict("the Trainer chooses its samples itself; serve data_mode = shards")
         if self._loader_of is not None:
             _become(
@@ -116,13 +116,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             )
         if not (is_resumed or args.ignore_data_skip):
             self._continue_data(kwargs["train_dataloader"], args)
-        self._limit_run(state.max_steps)
+        self.limit_run(state.max_steps)
         if can_follow(scheduler := kwargs["lr_scheduler"]):
             span = span_of(scheduler, state.max_steps)
             if span is not None and 0 < args.warmup_steps < 1:
                 # A fractional warm-up stretches with the schedule.
                 span = dataclasses.replace(span, warmup=0)
-            self._drive_scheduler(scheduler, span)
+            self.drive_scheduler(scheduler, span)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -138,7 +138,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # again over its data-parallel ranks, so only the first passes the tokens.
         index, count = self.learner.data_parallel if isinstance(self.learner, Island) else (0, 1)
         num_tokens = 0 if index else (self._tokens_seen - before) * count // args.world_size
-        if self._step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
+        if self.end_step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
@@ -154,7 +154,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         logs = kwargs["logs"]
         if "loss" in logs:
             self._loss = logs["loss"]
-            figures = self._figures.read()
+            figures = self.figures.read()
             logs.update(figures)
             state.log_history[-1].update(figures)
 
@@ -162,7 +162,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Adopts the published parameters, unless the Trainer loaded its best model, and leaves."""
-        with self._joined:
+        with self.while_joined:
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
 
@@ -178,7 +178,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             finally:
                 trainer.train_dataset = whole
 
-        num_learners = functools.cache(self._fetch_num_learners)
+        num_learners = functools.cache(self.fetch_num_learners)
         trainer.get_train_dataloader = lambda: loader_of(0, num_learners())
         self._loader_of = loader_of
 
@@ -189,7 +189,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             batches_per_step=args.gradient_accumulation_steps,
             batches_per_epoch=len(loader) if has_length(loader) else None,
         )
-        self._joined.enter_context(position)
+        self.while_joined.enter_context(position)
 
 
 def _become(loader: Any, other: Any) -> None:

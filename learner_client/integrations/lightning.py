@@ -77,8 +77,8 @@ class DilocoCallback(LearnerCallback, Callback):
             place = trainer.strategy.distributed_sampler_kwargs
             usual["data_parallel"] = place["rank"], place["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
-        self._join([trainer.model], trainer.optimizers, is_resumed=is_resumed, **usual)
-        if self._split_data:
+        self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
+        if self.split_data:
             self._split_loaders_of(trainer)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -91,7 +91,7 @@ class DilocoCallback(LearnerCallback, Callback):
         accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
         has_limit = 0 <= limit < math.inf
         if has_limit:
-            self._limit_run(limit)
+            self.limit_run(limit)
         for config in trainer.lr_scheduler_configs:
             scheduler: Any = config.scheduler
             if config.reduce_on_plateau or not can_follow(scheduler):
@@ -100,12 +100,12 @@ class DilocoCallback(LearnerCallback, Callback):
                 # The frequency counts batches, but Lightning checks it only on optimizer steps.
                 period = math.lcm(config.frequency, accumulated) // accumulated
                 span = span_of(scheduler, int(limit) // period if has_limit else None)
-                self._drive_scheduler(scheduler, span, period=period)
-            elif self._run_steps and self._stretch_schedule:
+                self.drive_scheduler(scheduler, span, period=period)
+            elif self.run_steps and self.stretch_schedule:
                 # Epochs differ between learners and may never end, so divide the run evenly.
                 span = span_of(scheduler, trainer.max_epochs)
                 if span is not None and span.length:
-                    self._drive_scheduler(scheduler, span, period=self._run_steps / span.length)
+                    self.drive_scheduler(scheduler, span, period=self.run_steps / span.length)
         self._begin_step(trainer)
 
     def on_train_batch_end(
@@ -123,10 +123,10 @@ class DilocoCallback(LearnerCallback, Callback):
         if trainer.global_step == self._began_at:
             return
         mean = torch.stack(self._losses).mean().item() if self._losses else None
-        if self._step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
+        if self.end_step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
             _stop(trainer)
         if trainer.loggers:
-            pl_module.log_dict(self._figures.read(), batch_size=1)
+            pl_module.log_dict(self.figures.read(), batch_size=1)
         self._begin_step(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -145,7 +145,7 @@ class DilocoCallback(LearnerCallback, Callback):
         Raises:
             SIGTERMException: after a SIGTERM in the last batch, which Lightning would swallow.
         """
-        self._joined.close()
+        self.leave()
         if trainer.received_sigterm:
             raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 
@@ -181,7 +181,7 @@ class DilocoCallback(LearnerCallback, Callback):
             return process(loader)
 
         strategy.process_dataloader = split
-        self._joined.callback(delattr, strategy, "process_dataloader")
+        self.while_joined.callback(delattr, strategy, "process_dataloader")
 
     def _continue_data(self, trainer: Trainer) -> None:
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
@@ -191,7 +191,7 @@ class DilocoCallback(LearnerCallback, Callback):
             batches_per_step=trainer.accumulate_grad_batches,
             batches_per_epoch=None if is_reloaded else trainer.num_training_batches,
         )
-        if self._joined.enter_context(position):
+        if self.while_joined.enter_context(position):
             # Lightning starts the first epoch's iterator before any hook can see the loader.
             fetcher: Any = trainer.fit_loop._data_fetcher
             iter(fetcher)

@@ -79,7 +79,7 @@ class FleetTrainer(Trainer):
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Takes torchtitan's step, and then ends the inner step."""
         super().train_step(data_iterator)
-        self._island.end_step()
+        self._island.after_step()
 
 
 class _Membership(LearnerCallback):
@@ -106,10 +106,9 @@ class _Membership(LearnerCallback):
         buffers = (name for part in trainer.model_parts for name, _ in part.named_buffers())
         has_bias = any(name.endswith(_ROUTING_BIAS) for name in buffers)
         # A peer's or the learner's own optimizer state is usually newer than torchtitan's.
-        self._join(
+        self.join(
             trainer.model_parts,
             list(trainer.optimizers),
-            is_resumed=False,
             data_parallel=self._data_parallel,
             merged_buffers=f"*{_ROUTING_BIAS}" if has_bias else None,
         )
@@ -128,11 +127,11 @@ class _Membership(LearnerCallback):
         trainer.metrics_processor.log = functools.partial(self._log, trainer.metrics_processor.log)
         return is_loaded
 
-    def end_step(self) -> None:
+    def after_step(self) -> None:
         """Ends an inner step. After the last, torchtitan saves the published weights."""
         trainer, training = self._trainer, self._trainer.config.training
         num_tokens, loss, self.num_tokens, self._loss = self.num_tokens, self._loss, 0, None
-        self.is_over = self._step(num_tokens, loss, is_last=trainer.step >= training.steps)
+        self.is_over = self.end_step(num_tokens, loss, is_last=trainer.step >= training.steps)
         if self.is_over and self.learner.finished:
             training.steps = trainer.step
         elif self.is_over:  # The checkpoint of a last step may hold only the model.
@@ -177,7 +176,7 @@ class _Membership(LearnerCallback):
 
     def _replace_loader(self, batches_per_step: int) -> None:
         trainer, config = self._trainer, self._trainer.config
-        index, count = self.learner.rank_shard if self._split_data else self._data_parallel
+        index, count = self.learner.rank_shard if self.split_data else self._data_parallel
         batch_size = config.training.local_batch_size // trainer.num_pipeline_parallel_microbatches
         interval = config.checkpoint.interval * batches_per_step
         with _splitting_in_two_levels(index, count, count // self._data_parallel[1]):
@@ -211,10 +210,10 @@ class _Membership(LearnerCallback):
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
         training = self._trainer.config.training
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
-            self._drive_scheduler(scheduler, span_of(scheduler, training.steps))
-        if self._run_steps:
+            self.drive_scheduler(scheduler, span_of(scheduler, training.steps))
+        if self.run_steps:
             logger.info(
-                f"The run ends after about {self._run_steps:.0f} steps, which replaces "
+                f"The run ends after about {self.run_steps:.0f} steps, which replaces "
                 f"training.steps = {training.steps}"
             )
             training.steps = sys.maxsize
@@ -225,7 +224,7 @@ class _Membership(LearnerCallback):
         """Takes the loss that torchtitan logs, which it has reduced over all ranks."""
         if getattr(self._trainer, "pp_has_last_stage", True):
             self._loss = loss
-        kwargs["extra_metrics"] = (kwargs.get("extra_metrics") or {}) | self._figures.read()
+        kwargs["extra_metrics"] = (kwargs.get("extra_metrics") or {}) | self.figures.read()
         log(step, loss, *args, **kwargs)
 
 
