@@ -60,7 +60,7 @@ help:
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; needs TORCH=cuda'
-	@echo 'make test-trainers   from a wheel, torchtitan, TRL on distilgpt2 and a nanoGPT-style loop, each through a kill'
+	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
@@ -131,7 +131,7 @@ test-gpu: $(STAMP)
 
 # Each layer gets a new wheel of this tree, which the programs that the tests start then import.
 .PHONY: trainer-environments test-trainers
-trainer-environments: .make/trainers-integrations/.installed .make/trainers-torchtitan/.installed
+trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines)
 	@rm -rf .make/wheel
 	@$(BIN)/python -m build --no-isolation --outdir .make/wheel > .make/wheel.log
 	@for layer in $(^D); do \
@@ -142,6 +142,8 @@ test-trainers: trainer-environments
 		tests/trainers/test_nanogpt.py tests/trainers/test_trl.py $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
+	@$(PYTEST_ENV) .make/trainers-engines/bin/python $(PYTEST) -n 0 \
+		tests/trainers/test_deepspeed.py tests/trainers/test_megatron.py $(ARGS)
 
 # The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it
 # names the Python that .venv is made from, which has none of the packages.
@@ -311,6 +313,7 @@ lock:
 lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER) --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-torchtitan --layer torchtitan --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-engines --layer engines --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs --lock
 
 .PHONY: clean

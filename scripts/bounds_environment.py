@@ -22,7 +22,7 @@ from write_lock import INTEGRATIONS, LAYERED_EXTRAS
 def declared(*, integrations: bool) -> list[Requirement]:
     """Returns the requirements of the integrations, or all other dependencies. Omits torch.
 
-    torchtitan is in neither, because its extra allows only the release that is locked.
+    torchtitan and the engines are in neither, because each extra allows only the locked release.
     """
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     project, groups = pyproject["project"], pyproject["dependency-groups"]

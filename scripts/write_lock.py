@@ -3,7 +3,8 @@
 
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
 The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
-needs an older ``datasets`` than they do, and has another (--torchtitan). So has the site (--docs).
+needs an older ``datasets`` than they do, and has another (--torchtitan). So have DeepSpeed and
+Megatron-Core (--engines), and the site (--docs).
 """
 
 from __future__ import annotations
@@ -21,10 +22,12 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 LAYERS = {
-    name: ROOT / f"requirements-{name}.lock" for name in ("integrations", "torchtitan", "docs")
+    name: ROOT / f"requirements-{name}.lock"
+    for name in ("integrations", "torchtitan", "engines", "docs")
 }
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
-LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan")
+ENGINES = ("deepspeed", "megatron")
+LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES)
 ALWAYS = ("setuptools",)
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
@@ -65,6 +68,12 @@ def wanted_by_layer(layer: str) -> list[str]:
         return list(project["dependency-groups"]["docs"])
     if layer == "torchtitan":
         return [*project["project"]["dependencies"], *extras["torchtitan"]]
+    if layer == "engines":
+        return [
+            *project["project"]["dependencies"],
+            *(text for name in (*ENGINES, "huggingface") for text in extras[name]),
+            *project["dependency-groups"]["fine-tuning-tests"],
+        ]
     return [
         *project["project"]["dependencies"],
         *(text for name in INTEGRATIONS for text in extras[name]),
