@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from learner_client.learner import Learner
     from learner_client.model.inner_state import InnerState, OptimizerState
     from learner_client.model.parameters import ModuleParameters, Parameters
+    from learner_client.model.placement import FlatRange, Placement, default_placement
     from learner_client.monitoring.metrics import serve_metrics
     from learner_client.monitoring.overhead import Overhead
     from learner_client.monitoring.status import LearnerStatus
@@ -39,6 +40,7 @@ __all__ = [
     "Change",
     "DataStatus",
     "DilocoError",
+    "FlatRange",
     "InnerState",
     "Island",
     "Learner",
@@ -49,6 +51,7 @@ __all__ = [
     "OptimizerState",
     "Overhead",
     "Parameters",
+    "Placement",
     "Reason",
     "RunSettings",
     "Runtime",
@@ -59,6 +62,7 @@ __all__ = [
     "TrainingState",
     "UsageError",
     "Version",
+    "default_placement",
     "epoch_order",
     "fetch_settings",
     "load_published",
@@ -82,6 +86,7 @@ _HOMES = {
     "learner_client.monitoring.metrics": ("serve_metrics",),
     "learner_client.monitoring.overhead": ("Overhead",),
     "learner_client.model.parameters": ("ModuleParameters", "Parameters"),
+    "learner_client.model.placement": ("FlatRange", "Placement", "default_placement"),
     "learner_client.published.loading": ("load_published",),
     "learner_client.transport.run_info": ("fetch_settings", "wait_for_settings"),
     "learner_client.transport.runtime": ("Runtime",),

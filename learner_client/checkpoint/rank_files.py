@@ -19,8 +19,10 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.resharding import Box, Kind, Piece, TensorShard, shape_of, whole_box
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
+from learner_client.model.boxes import index_within
 from learner_client.model.inner_state import parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
+from learner_client.model.views import whole_name
 
 INDEX: Final = "ranks"
 """Key of the index in ``TrainingState.extra``."""
@@ -114,7 +116,7 @@ class ShardReader:
         self._pieces: dict[str, list[Piece]] = defaultdict(list)
         for writer, holding in enumerate(self._ranks):
             for name, box in holding["boxes"].items():
-                self._pieces[name].append(Piece(writer, name, box))
+                self._pieces[whole_name(name)].append(Piece(writer, name, box))
         self.shapes = {
             name: [max(stop for _, stop in x) for x in zip(*(x.box for x in pieces), strict=True)]
             for name, pieces in self._pieces.items()
@@ -136,30 +138,36 @@ class ShardReader:
     ) -> NotedTensors:
         """Returns the optimizer state for these parameters. Raises as `resharding.select`."""
         source = self._ranks[self._source]
-        elsewhere = self.shapes.keys() - shards.keys() if world_size > 1 else set()
+        absent = self.shapes.keys() - {x.name for x in shards.values()}
+        elsewhere = absent if world_size > 1 else set()
+        others = {parameter_of(key) for key in source["inner"]} - shards.keys()
         if (
             world_size == self.num_ranks
             and is_partitioned == source.get("is_partitioned", is_partitioned)
-            and not any(parameter_of(key) in elsewhere for key in source["inner"])
+            and not any(whole_name(name) in self.shapes for name in others)
             and all(
                 source["boxes"].get(name) == x.box
                 for name, x in shards.items()
-                if name in self.shapes
+                if x.name in self.shapes
             )
         ):
             own = self.file(self._source).inner
             return noted(own, notes_of(own))
         saved = [
-            {name: TensorShard(name, self.shapes[name], box) for name, box in x["boxes"].items()}
+            {name: self._shard(whole_name(name), box) for name, box in x["boxes"].items()}
             for x in self._ranks
         ]
         wholes = resharding.combine(saved, [_kinds_in(x) for x in self._ranks])
         shapes = {key: whole.shape for key, whole in wholes.items()}
         taken = resharding.select(shapes, shards, elsewhere=elsewhere)
         state = {k: self._assemble("inner", wholes[x].pieces, box) for k, (x, box) in taken.items()}
-        return noted(
-            state, resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
-        )
+        notes = resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
+        if notes:
+            notes["forms"] = resharding.own_forms(notes["forms"], shards)
+        return noted(state, notes)
+
+    def _shard(self, name: str, box: Box) -> TensorShard:
+        return TensorShard(name, self.shapes[name], box)
 
     def _assemble(self, part: str, pieces: Sequence[Piece], box: Box) -> torch.Tensor:
         def read(piece: Piece) -> torch.Tensor:
@@ -180,7 +188,7 @@ class ShardReader:
                 continue
             if list(read(piece).shape) != shape_of(piece.box):
                 raise resharding.not_reshardable(piece.key)
-            within = functools.partial(resharding.index_within, both)
+            within = functools.partial(index_within, both)
             result[within(box)] = read(piece)[within(piece.box)]
             done.append(both)
         return result

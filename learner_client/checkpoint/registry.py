@@ -46,6 +46,7 @@ from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.subclasses import is_encoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.views import is_source, whole_name, whole_shape
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -243,7 +244,9 @@ class Registry:
         """Returns the frozen parameters that training has changed, such as an averaged copy."""
         first = self._frozen or {}
         now = self._sample_frozen() if first else {}
-        self._changed |= {k[0] for k, x in now.items() if not torch.equal(x, first.get(k, x))}
+        self._changed |= {
+            whole_name(k[0]) for k, x in now.items() if not torch.equal(x, first.get(k, x))
+        }
         return self._changed
 
     def _tensors(self, frozen: Collection[str]) -> Tensors:
@@ -261,7 +264,8 @@ class Registry:
             if not isinstance(tensor, nn.Parameter):
                 if _is_dense(tensor):
                     found[name] = tensor
-            elif tensor.requires_grad or name in frozen:
+            # A restore takes the other weights from the ranks that have their master weights.
+            elif (tensor.requires_grad or whole_name(name) in frozen) and is_source(tensor):
                 master, others = self._copies.of(tensor)
                 copies = others if master is None else [master, *others]
                 outside = (x for x in copies if x.data_ptr() not in in_optimizer)
@@ -280,15 +284,16 @@ class Registry:
         boxes, writes, shards = self._boxes(live), [], {}
         for name, tensor in live.items():
             # Master weights that were not saved must still match the restored parameter.
-            stored, original = name if name in saved else _original(name), live[_original(name)]
-            if saved.get(stored) == (shape := list(original.shape)):
+            stored = whole_name(name if whole_name(name) in saved else _original(name))
+            original = live[_original(name)]
+            if saved.get(stored) == (shape := list(whole_shape(original))):
                 writes.append((tensor, reader.model_tensor(stored, boxes[name])))
             elif isinstance(original, nn.Parameter):
                 raise model_mismatch(f"{name} is {saved.get(stored, 'missing')}, here {shape}")
             else:  # A buffer may grow in training, which must not cost the optimizer state.
                 _LOG.warning("%s is not restored: the checkpoint has none of that shape", name)
             if isinstance(tensor, nn.Parameter):
-                shards[name] = TensorShard(name, shape, boxes[name])
+                shards[name] = TensorShard(stored, shape, boxes[name])
         size = self._world_size
         inner = reader.inner(shards, world_size=size, is_partitioned=self._is_partitioned)
         restore_inner, own = self._prepared(inner), reader.file()
@@ -312,7 +317,7 @@ class Registry:
                 # An expanded buffer cannot be written in place, and is a constant.
                 if 0 not in local_tensor(tensor).stride() or tensor.numel() == 1:
                     write_values(tensor, values)
-            self._changed |= {name for name in shards if not live[name].requires_grad}
+            self._changed |= {x.name for k, x in shards.items() if not live[k].requires_grad}
             self.objects.restore_optimizer(extra)
             self._finish = finish
 

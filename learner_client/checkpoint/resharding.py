@@ -14,7 +14,9 @@ from math import prod
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.boxes import disjoint, volume
 from learner_client.model.inner_state import PREFIX, parameter_of
+from learner_client.model.views import whole_name
 
 _LOG: Final = logging.getLogger("learner_client")
 _OWN: Final = "@rank-"
@@ -58,11 +60,6 @@ def whole_box(shape: Sequence[int]) -> Box:
 def shape_of(box: Box) -> list[int]:
     """Returns the shape of the tensor that holds a box."""
     return [stop - start for start, stop in box]
-
-
-def index_within(box: Sequence[Sequence[int]], outer: Sequence[Sequence[int]]) -> tuple[slice, ...]:
-    """Returns a box as an index into the tensor that holds the box ``outer``."""
-    return tuple(slice(a - at, b - at) for (a, b), (at, _) in zip(box, outer, strict=True))
 
 
 def renamed(key: str, name: str) -> str:
@@ -111,14 +108,17 @@ def _joined(held: Sequence[tuple[Whole, TensorShard | None, str]]) -> Whole | No
             shape and (is_sharded or len({digest for _, _, digest in held}) > 1)
         ):
             return None
-    firsts: dict[str, tuple[str, int]] = {}
+    firsts: dict[Any, str] = {}
     pieces = [
         own.pieces[0]._replace(box=box)
         for (own, _, digest), box in zip(held, boxes, strict=True)
-        if firsts.setdefault(str(box), (digest, prod(shape_of(box))))[0] == digest
+        if firsts.setdefault(tuple(map(tuple, box)), digest) == digest
     ]
-    is_complete = sum(size for _, size in firsts.values()) == prod(shape)
-    return Whole(shape, first.dtype, pieces) if is_complete else None
+    kept = set(firsts)
+    if sum(map(volume, kept)) > prod(shape):  # The replicas are cut differently.
+        kept = set(disjoint(firsts))
+        pieces = [x for x in pieces if tuple(map(tuple, x.box)) in kept]
+    return Whole(shape, first.dtype, pieces) if sum(map(volume, kept)) == prod(shape) else None
 
 
 def select(
@@ -160,7 +160,8 @@ def select(
             taken[key] = key, whole_box(shape)
     if differing:
         _LOG.warning(
-            "replicas differed in state %s, and all now have the first one's", differing[0]
+            "replicas differed in state %s or in its partition, and all now have the first one's",
+            differing[0],
         )
     return taken | own
 
@@ -171,6 +172,16 @@ def names_by_whole(shards: Mapping[str, TensorShard]) -> dict[str, list[str]]:
     for name, shard in shards.items():
         names.setdefault(shard.name, []).append(name)
     return names
+
+
+def own_forms(forms: Mapping[str, Any], shards: Mapping[str, TensorShard]) -> dict[str, Any]:
+    """Returns the forms of a state in the whole model by a rank's own keys."""
+    names = names_by_whole(shards)
+    return {
+        renamed(key, name): form
+        for key, form in forms.items()
+        for name in names.get(whole_name(parameter_of(key)), ())
+    }
 
 
 def merged_notes(notes: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

@@ -18,8 +18,7 @@ from typing import Final, NamedTuple
 from torch import Tensor
 
 from decoupled_diloco.layout import Range
-from learner_client.checkpoint.resharding import index_within
-from learner_client.island.boxes import Box
+from learner_client.model.boxes import Box, boxes_between, index_within, volume
 
 _MAX_IMBALANCE: Final = 9 / 8
 """Ranges whose lengths differ by more keep their owners, who take turns at the longer ones."""
@@ -29,21 +28,25 @@ _MAX_COMPARISONS: Final = 20_000
 
 
 class Holder(NamedTuple):
-    """A rank, and its name for a tensor. Tied weights have different names on different stages."""
+    """A rank, and its name for a tensor. Tied weights have different names on different stages.
+
+    One that is no *source* only receives, as a rank does whose master weights are elsewhere.
+    """
 
     rank: int
     name: str
+    is_source: bool = True
 
 
-Placement = Mapping[Box, Sequence[Holder]]
-"""The holders of each box of a tensor. The boxes do not overlap, and none is empty."""
+Holders = Mapping[Box, Sequence[Holder]]
+"""The holders of each box of a tensor. None is empty, and those of sources do not overlap."""
 
 
 class Run(NamedTuple):
     """A box of a tensor that lies in a vector, flattened row by row."""
 
     box: Box
-    placement: Placement
+    placement: Holders
 
 
 class Block(NamedTuple):
@@ -133,7 +136,7 @@ class Vector:
     def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
         """Returns a rank's routing, given the start and stop of each owner's range."""
         reads, sources, writes, targets = (defaultdict[int, list[Block]](list) for _ in range(4))
-        own: dict[int, Placement] = {}
+        own: dict[int, Holders] = {}
         for owner, (start, stop) in ranges.items():
             for i in self._runs_within(start, stop):
                 run = self._runs[i]
@@ -141,10 +144,10 @@ class Vector:
                     own[i] = own[i] if i in own else _held_by(rank, run.placement)
                     run = Run(run.box, own[i])
                 for block, holders in _blocks_of(run, self.starts[i], start, stop):
-                    source = next((x for x in holders if x.rank == owner), None)
+                    source = _source_among(holders, owner)
                     for holder in holders:
                         named = block._replace(name=holder.name)
-                        is_source = holder == (source or holders[owner % len(holders)])
+                        is_source = holder == source
                         if holder.rank == rank:
                             writes[owner].append(named)
                             reads[owner] += [named] * is_source
@@ -160,7 +163,7 @@ class Vector:
         counts = Counter[int]()
         for i in self._runs_within(start, stop):
             for block, holders in _blocks_of(self._runs[i], self.starts[i], start, stop):
-                counts.update({x.rank: block.num_elements for x in holders})
+                counts.update({x.rank: block.num_elements for x in holders if x.is_source})
         return counts
 
     def _runs_within(self, start: int, stop: int) -> range:
@@ -168,7 +171,7 @@ class Vector:
         return range(first, bisect.bisect_left(self.starts, stop))
 
 
-def placement_of(held: Iterable[tuple[Holder, Box]]) -> Placement:
+def placement_of(held: Iterable[tuple[Holder, Box]]) -> Holders:
     """Groups the holders of a tensor by their boxes, and leaves out the empty ones."""
     placement: dict[Box, list[Holder]] = {}
     for holder, box in held:
@@ -177,14 +180,10 @@ def placement_of(held: Iterable[tuple[Holder, Box]]) -> Placement:
     return placement
 
 
-def is_complete(placement: Placement, shape: Sequence[int]) -> bool:
-    """Whether the boxes of a placement add up to a whole tensor."""
-    return sum(map(volume, placement)) == prod(shape)
-
-
-def volume(box: Box) -> int:
-    """Returns the number of elements of a box."""
-    return prod(stop - start for start, stop in box)
+def is_complete(placement: Holders, shape: Sequence[int]) -> bool:
+    """Whether the boxes of the sources add up to a whole tensor."""
+    sizes = (volume(box) for box, each in placement.items() if any(x.is_source for x in each))
+    return sum(sizes) == prod(shape)
 
 
 @lru_cache(maxsize=4096)
@@ -198,7 +197,14 @@ def all_of(blocks: Blocks) -> list[Block]:
     return [block for each in blocks.values() for block in each]
 
 
-def _held_by(rank: int, placement: Placement) -> Placement:
+def _source_among(holders: Sequence[Holder], owner: int) -> Holder | None:
+    """Returns the owner itself if it can be the source. Otherwise the owners take turns."""
+    sources = [x for x in holders if x.is_source]
+    own = next((x for x in sources if x.rank == owner), None)
+    return own or (sources[owner % len(sources)] if sources else None)
+
+
+def _held_by(rank: int, placement: Holders) -> Holders:
     return {box: x for box, x in placement.items() if any(holder.rank == rank for holder in x)}
 
 
@@ -208,7 +214,7 @@ def _blocks_of(
     """Yields the nameless blocks of a run at position ``at`` that lie in a range."""
     shape = tuple(b - a for a, b in run.box)
     strides = dense_strides(shape)
-    for inner in _boxes_between(shape, max(start - at, 0), min(stop - at, prod(shape))):
+    for inner in boxes_between(shape, max(start - at, 0), min(stop - at, prod(shape))):
         cut = [(a + first, b + first) for (a, b), (first, _) in zip(inner, run.box, strict=True)]
         for held, holders in run.placement.items():
             both = [(max(a, c), min(b, d)) for (a, b), (c, d) in zip(cut, held, strict=True)]
@@ -217,25 +223,3 @@ def _blocks_of(
                 corner = zip(both, run.box, strides, strict=True)
                 offset = at - start + sum((a - first) * step for (a, _), (first, _), step in corner)
                 yield Block("", index_within(both, held), sizes, strides, offset), holders
-
-
-def _boxes_between(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:
-    """Yields the boxes that the elements from ``start`` to before ``stop`` form, in order."""
-    if start >= stop:
-        return
-    if not shape:
-        yield ()
-        return
-    inner, row = shape[1:], prod(shape[1:])
-    first, last = -(-start // row), stop // row
-
-    def within(number: int) -> Iterator[Box]:
-        at = number * row
-        for box in _boxes_between(inner, max(start - at, 0), min(stop - at, row)):
-            yield (number, number + 1), *box
-
-    yield from within(first - 1)
-    if first < last:
-        yield (first, last), *((0, size) for size in inner)
-    if first <= last:
-        yield from within(last)

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from learner_client.island import transfers
-from learner_client.island.blocks import Placement, Routing, Run, Vector
-from learner_client.island.boxes import whole_box
+from learner_client.island.blocks import Holders, Routing, Run, Vector
 from learner_client.island.calls import Call
+from learner_client.model.boxes import whole_box
 from learner_client.model.buffer_pool import host_vector
 
 Windows = Sequence[Sequence[int]]
@@ -28,7 +28,7 @@ class SpreadTensor(NamedTuple):
     name: str
     shape: tuple[int, ...]
     dtype: torch.dtype
-    placement: Placement
+    placement: Holders
 
 
 class ByteStream:

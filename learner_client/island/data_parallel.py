@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch.distributed as dist
@@ -14,8 +14,9 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.island.boxes import box_of
 from learner_client.island.ranks import Ranks
+from learner_client.model.boxes import Box
+from learner_client.model.views import box_of
 from learner_client.participant import Step
 
 _DATA_DIMENSION: Final = re.compile(r"dp|data|batch|replica|^ep$", re.IGNORECASE)
@@ -27,17 +28,23 @@ Batches = Sequence[Sequence[int]]
 
 
 def find_batches(
-    ranks: Ranks, parts: Sequence[nn.Module], given: tuple[int, int] | None
+    ranks: Ranks,
+    parts: Sequence[nn.Module],
+    given: tuple[int, int] | None,
+    blocks: Mapping[str, Sequence[Box]] | None = None,
 ) -> Batches:
     """Combines the ranks' arguments ``data_parallel``, or else infers it. A collective.
 
     DDP, FSDP2 or a named mesh dimension gives a rank its place within a group. Ranks that have the
     same place and hold the same elements are replicas, which the script keeps equal by itself.
+    ``blocks`` are those of the rank's placements.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the ranks' values do not fit together.
     """
-    own = ranks.on_each(lambda: _inferred(parts) if given is None else [*map(int, given), None])
+    own = ranks.on_each(
+        lambda: _inferred(parts, blocks) if given is None else [*map(int, given), None]
+    )
     rows: list[Any] = ranks.share(own)
     seen: dict[tuple[int, str], int] = {}
     places = []
@@ -93,11 +100,11 @@ def _loss_of(steps: Sequence[Step]) -> float | None:
     return sum(chosen) / len(chosen) if chosen else None
 
 
-def _inferred(parts: Sequence[nn.Module]) -> list[object]:
+def _inferred(parts: Sequence[nn.Module], blocks: object) -> list[object]:
     # Experts are sharded over fewer data-parallel ranks than the other parameters.
     count, index = max(((n, i) for part in parts for i, n in _places(part)), default=(1, 0))
     holding = [(name, box_of(name, x)) for part in parts for name, x in part.named_parameters()]
-    return [index, count, hashlib.sha256(repr(holding).encode()).hexdigest()]
+    return [index, count, hashlib.sha256(repr((holding, blocks)).encode()).hexdigest()]
 
 
 def _places(model: nn.Module) -> Iterator[tuple[int, int]]:

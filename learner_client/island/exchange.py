@@ -16,16 +16,19 @@ from decoupled_diloco.layout import Piece, Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from learner_client.island import transfers
 from learner_client.island.blocks import Routing, Run, Vector, all_of
-from learner_client.island.boxes import Box, whole_box
 from learner_client.island.calls import Call, Calls
 from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
+from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.parameters import ModuleParameters, copy_all
+from learner_client.model.placed import PlacedModel
 from learner_client.model.side_stream import HostCopy, slabs_of
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _EXACT: Final = ("float32", "float64")
+_WINDOW: Final = 1 << 22
+"""Elements that pass through each rank at a time when copies of the weights are refreshed."""
 
 
 class _Plan(NamedTuple):
@@ -55,7 +58,7 @@ class FragmentExchange:
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
-        calls.jobs |= {"plan": self._plan, "spread": self.spread}
+        calls.jobs |= {"plan": self._plan, "spread": self.spread, "refresh": self._refresh}
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
         """Returns the parts of all ranks, for a fragment that the job ``plan`` has described."""
@@ -89,6 +92,9 @@ class FragmentExchange:
         (routing, travelling, _), weights = self._plans[fragment], self._own.weights
         regions = [(x.name, x.region) for x in all_of(routing.writes)]
         with self._calls.in_order():
+            if isinstance(module := self._own.module, PlacedModel):
+                specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
+                module.before_write({name for x in specs for name in (x.name, *x.aliases)})
             staged = self._shares.pop(number)
             if (side := self._own.side_stream) is not None:
                 flat = side.to_device(staged)
@@ -142,6 +148,24 @@ class FragmentExchange:
             for block, code in zip(routing.sources[source], each.tolist(), strict=True):
                 block.within(view).copy_(block.within(vector).to(_DTYPES[code]))
         return view
+
+    def _refresh(self, call: Call) -> None:
+        """Copies weights from their sources to the holders that only receive, between steps."""
+        runs = [
+            Run(whole_box(self._model.specs[name].shape), placement)
+            for name, placement in self._model.placements.items()
+            if not all(x.is_source for holders in placement.values() for x in holders)
+        ]
+        vector, rank, weights = Vector(runs), self._rank, self._own.weights
+        starts = range(0, size := vector.starts[-1], _WINDOW)
+        for first in range(0, len(starts), count := self._calls.world_size):
+            windows = enumerate(starts[first : first + count])
+            routing = vector.routing(rank, {i: (at, min(at + _WINDOW, size)) for i, at in windows})
+            flat = host_vector(transfers.size_of(routing.reads))
+            own = transfers.gather(
+                call, rank, routing, transfers.pack(routing.reads, weights, flat)
+            )
+            transfers.unpack(routing.writes, weights, transfers.spread(call, rank, routing, own))
 
     def _plan(self, _: Call, fragment: int, rows: Sequence[Sequence[Any]]) -> None:
         pieces = [

@@ -17,6 +17,7 @@ from learner_client.island.whole_model import WholeModel
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.tensors import local_tensor
+from learner_client.model.views import View
 
 
 class IslandFrozen:
@@ -26,7 +27,7 @@ class IslandFrozen:
         self, ranks: Ranks, calls: Calls, own: ModuleParameters, model: WholeModel
     ) -> None:
         self._calls, self._model, self._own = calls, model, own.frozen
-        is_spread = {name: isinstance(x, DTensor) for name, x in own.frozen.items()}
+        is_spread = {name: isinstance(x, DTensor | View) for name, x in own.frozen.items()}
         rows = ranks.share((is_spread, own.shares_frozen))
         self._is_shared = all(is_shared for names, is_shared in rows if names)
         holders: dict[str, list[tuple[int, str]]] = {}

@@ -24,8 +24,10 @@ from learner_client.island.data_parallel import find_batches, summed
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
-from learner_client.model.inner_state import InnerState
-from learner_client.model.parts import Model, module_of, parts_of
+from learner_client.model.inner_state import InnerState, OptimizerState
+from learner_client.model.parts import Model, parts_of
+from learner_client.model.placed import placed
+from learner_client.model.placement import PlacementProvider
 from learner_client.model.weight_copies import WeightCopiesAdapter
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.status import LearnerStatus
@@ -69,11 +71,14 @@ class Island(Participant):
             train on the same batch. By default it follows from the model's wrappers and meshes.
         tied_weights: groups of names that mean one parameter on different pipeline stages, the
             same on all ranks. The first name of a group is the first in the whole model.
+        placement: describes the parameters that are neither DTensors nor replicas, such as the
+            shards of hand-made tensor parallelism. It is called with each parameter's name and the
+            parameter, and returns a `Placement` or None.
         scheduler: as for ``Learner``. It is stepped on every rank.
         embedding_names: as for ``Learner``, without DDP's ``module.`` prefix.
         frozen_weights: as for ``Learner``.
         weight_copies: as for ``Learner``, for this rank.
-        check_updates: as for ``Learner``.
+        check_updates: as for ``Learner``. It also verifies that replicas stay equal.
         inner_state: as for ``Learner``, for this rank.
         stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
@@ -107,6 +112,7 @@ class Island(Participant):
         tokens_per_step: int | Callable[[], int] | None = None,
         data_parallel: tuple[int, int] | None = None,
         tied_weights: Iterable[Sequence[str]] = (),
+        placement: PlacementProvider | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
@@ -131,7 +137,10 @@ class Island(Participant):
         resolved = ranks.on_each(
             lambda: LearnerOptions(stateful=stateful, labels=labels, **options)
         )
-        module = ranks.on_each(lambda: module_of(model))
+        placement = placement or getattr(inner_state, "placement", None)
+        module = ranks.on_each(lambda: placed(model, placement))
+        if placement is not None and isinstance(inner_state, OptimizerState):
+            inner_state.use_model(module)
         given = data_parallel and find_batches(ranks, (), data_parallel)
         hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
         super().__init__(resolved, hooks, GlobalSchedule(scheduler), ranks.rank)
@@ -145,6 +154,7 @@ class Island(Participant):
                 ranks,
                 self._calls,
                 module,
+                parts=parts_of(model),
                 embedding_names=embedding_names,
                 tied_weights=tied_weights,
                 batches=given,
@@ -153,7 +163,8 @@ class Island(Participant):
                 check_updates=check_updates,
                 **copies,
             )
-            self._batches = batches = given or find_batches(ranks, parts_of(model), None)
+            blocks = getattr(module, "blocks", None)
+            self._batches = batches = given or find_batches(ranks, parts_of(model), None, blocks)
             own = next(index for index, each in enumerate(batches) if ranks.rank in each)
             self.data_parallel = own, len(batches)
             self.data = IslandData(ranks, batches, lambda: self._root.exchange.data)
@@ -204,6 +215,7 @@ class Island(Participant):
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         self._saves_at_stop = False
+        self._parameters.replicas.close()
         try:
             super()._leave(reason, timeout_s)
         finally:
@@ -235,17 +247,29 @@ class Island(Participant):
             lambda: (work(self._root), self._state()), may_wait=True
         )
         self._take_state(state)
+        self._parameters.replicas.look_ahead()
         return result
 
     def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
         self._parameters.settle()
         starts = None if note.starts == self._sent_starts else note.starts
         self._sent_starts = note.starts
-        row = step, termination.is_requested(), (starts, note.places), warnings
-        return self._take_state(self._ranks.reduce("step", row, self._step_on_root))
+        replicas = self._parameters.replicas
+        row = (
+            step,
+            termination.is_requested(),
+            (starts, note.places),
+            warnings,
+            replicas.after_step(),
+        )
+        is_terminated = self._take_state(self._ranks.reduce("step", row, self._step_on_root))
+        replicas.look_ahead()
+        return is_terminated
 
     def _step_on_root(self, rows: Sequence[Any]) -> dict[str, Any] | None:
-        steps, requests, notes, warnings = zip(*rows, strict=True)
+        steps, requests, notes, warnings, samples = zip(*rows, strict=True)
+        if message := self._parameters.replicas.judge(samples):
+            self._root.warn(Reason.STATE_NOT_MERGED, message)
         for rank, (starts, places) in enumerate(notes):
             self._notes[rank] = Note(starts or self._notes[rank].starts, places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.

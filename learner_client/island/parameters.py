@@ -18,11 +18,14 @@ from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
 from learner_client.island.mover import FragmentMover
 from learner_client.island.ranks import Ranks
+from learner_client.island.replicas import ReplicaCheck
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.export_names import ExportNames
 from learner_client.model.parameters import ModuleParameters, plain_name
+from learner_client.model.placed import PlacedModel
 from learner_client.model.saved_forms import describe_names
+from learner_client.model.views import whole_name
 from learner_client.sync.carrier import DividedModel
 
 
@@ -36,6 +39,7 @@ class IslandParameters(DividedModel):
         ranks: the island's ranks.
         calls: their background channel.
         model: this rank's module, without DDP's wrapper.
+        parts: the modules that the script calls, with their wrappers.
         embedding_names: as for ``Island``.
         tied_weights: as for ``Island``.
         batches: see ``WholeModel``.
@@ -44,6 +48,7 @@ class IslandParameters(DividedModel):
 
     Attributes:
         model: the whole model.
+        replicas: verifies the tensors that several ranks hold.
         carrier: encodes and updates the fragments on all ranks.
         replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
         align_copies: as in ``ModuleParameters``. Every rank calls it for itself.
@@ -59,6 +64,7 @@ class IslandParameters(DividedModel):
         calls: Calls,
         model: nn.Module,
         *,
+        parts: Sequence[nn.Module] = (),
         embedding_names: Collection[str] | None = None,
         tied_weights: Iterable[Sequence[str]] = (),
         batches: Sequence[Sequence[int]] | None = None,
@@ -68,9 +74,11 @@ class IslandParameters(DividedModel):
         self._calls = calls
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
+        self._placed = model if isinstance(model, PlacedModel) else None
         self.settle()
         if embedding_names is not None:
-            names = {plain_name(x) for x, _ in model.named_parameters(remove_duplicate=False)}
+            named = model.named_parameters(remove_duplicate=False)
+            names = {whole_name(plain_name(x)) for x, _ in named}
             options["embedding_names"] = [x for x in embedding_names if plain_name(x) in names]
         self._own = own = ranks.on_each(lambda: ModuleParameters(model, **options))
         self.replacement, self.align_copies = own.replacement, own.align_copies
@@ -81,6 +89,8 @@ class IslandParameters(DividedModel):
             embedding_names=embedding_names or (),
             batches=batches,
         )
+        is_checked = bool(options.get("check_updates", True))
+        self.replicas = ReplicaCheck(ranks, own, self.model, parts, is_on=is_checked)
         described = ranks.share(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
@@ -96,6 +106,8 @@ class IslandParameters(DividedModel):
         # ignore anything written into the shards.
         for module in self._fsdp:
             module.reshard()
+        if self._placed is not None:
+            self._placed.settle()
 
     # -- on rank 0 -------------------------------------------------------------------------
 

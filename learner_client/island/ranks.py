@@ -30,6 +30,9 @@ from learner_client.island.star import ROOT_RANK, Star
 T = TypeVar("T")
 R = TypeVar("R")
 
+GROUP_NAME: Final = "diloco"
+"""Describes the island's own process groups."""
+
 _HEAD_BYTES: Final = 512
 """Sharing frames up to this size takes one collective. Longer ones take two."""
 
@@ -77,7 +80,8 @@ class Ranks:
     def new_group(self) -> dist.ProcessGroup:
         """Returns another gloo group of all ranks. A collective."""
         timeout = timedelta(seconds=self.timeout_s)
-        return cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))
+        group = dist.new_group(backend="gloo", timeout=timeout, group_desc=GROUP_NAME)
+        return cast(dist.ProcessGroup, group)
 
     def new_star(self) -> Star:
         """Returns further connections between rank 0 and the others. A collective."""

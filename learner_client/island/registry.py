@@ -47,16 +47,17 @@ from learner_client.checkpoint.training_state import COPY_MARK, OBJECT_MARK, Tra
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.island.blocks import Holder, placement_of
-from learner_client.island.boxes import box_of
 from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.state_transfer import StateTransfers
 from learner_client.model.inner_state import OptimizerState, copied, parameter_of
+from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
 from learner_client.model.subclasses import plain_copy
 from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.model.views import box_of
 
 T = TypeVar("T")
 
@@ -84,7 +85,7 @@ class IslandRegistry(Registry):
         self._shards: list[dict[str, TensorShard]] = [{} for _ in range(ranks.world_size)]
         for name, placement in model.placements.items():
             for box, holders in placement.items():
-                for rank, own_name in holders:
+                for rank, own_name, _ in holders:
                     self._shards[rank][own_name] = self._shard(name, box)
         described = repr([self._is_partitioned, *(sorted(x.items()) for x in self._shards)])
         self._layout = xxhash.xxh3_128_hexdigest(described.encode())
@@ -112,6 +113,7 @@ class IslandRegistry(Registry):
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """See `Registry`."""
         self._on_all(self._load, index_of(main), str(path), extent, main=main)
+        self._calls.run("refresh")
 
     @property
     def max_lanes(self) -> int:
@@ -194,6 +196,8 @@ class IslandRegistry(Registry):
             with self._sharing_progress():
                 return self._read(ShardReader(path_or_url(path), index, self._rank, main), extent)
 
+        if isinstance(self._model, PlacedModel):
+            self._model.before_write(self._model.blocks)
         # All ranks validate first, so that either all restore or none does.
         self._on_each(self._on_each(read))
 
@@ -260,16 +264,11 @@ class IslandRegistry(Registry):
             for key, (listed, box) in taken.items():
                 dtype = getattr(torch, wholes[listed].dtype)
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
-            forms = {
-                renamed(key, name): form
-                for key, form in notes.get("forms", {}).items()
-                for name in names.get(parameter_of(key), ())
-            }
+            forms = resharding.own_forms(notes.get("forms", {}), self._own)
             state.notes, state.is_disposable = notes | {"forms": forms}, True
             return state
 
         with self._calls.in_order():
-            names = resharding.names_by_whole(self._own)
             wholes = {key: Whole(shape, dtype, []) for key, shape, dtype in specs}
             taken = self._on_each(select)
             for rank, each in enumerate(self._ranks.share(taken)):

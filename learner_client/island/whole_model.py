@@ -13,12 +13,13 @@ from torch.distributed.tensor import DTensor
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
-from learner_client.island.blocks import Holder, Placement, is_complete, placement_of
-from learner_client.island.boxes import Box, box_of
+from learner_client.island.blocks import Holder, Holders, is_complete, placement_of
 from learner_client.island.ranks import Ranks
+from learner_client.model.boxes import Box, disjoint
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.views import VIEW_MARK, box_of, is_source, whole_name, whole_shape
 
 
 class _Entry(NamedTuple):
@@ -61,12 +62,10 @@ class WholeModel:
         batches: Sequence[Sequence[int]] | None = None,
     ) -> None:
         self.boxes = ranks.on_each(lambda: _own_boxes(own))
-        merged = {spec.name for spec in own.tensors}
-        rows = [
-            (x.name, x.shape, x.dtype, x.role, x.aliases, x.name in merged, self.boxes[x.name])
-            for x in own.specs.values()
+        by_rank = [
+            [_entry(rank, x) for x in each]
+            for rank, each in enumerate(ranks.share(self._rows(own)))
         ]
-        by_rank = [[_entry(rank, x) for x in each] for rank, each in enumerate(ranks.share(rows))]
         entries = [entry for each in by_rank for entry in each]
         ties = [[plain_name(name) for name in group] for group in tied_weights]
         self._names = _first_names([*ties, *((x.spec.name, *x.spec.aliases) for x in entries)])
@@ -78,16 +77,34 @@ class WholeModel:
             by_name[self.name_of(entry.spec.name)].append(entry)
         self.specs = {name: _combined(name, each) for name, each in by_name.items()}
         self.tensors = tuple(self.specs[name] for name, x in by_name.items() if x[0].is_merged)
-        self.placements = {name: _placement(name, each) for name, each in by_name.items()}
-        stages = [frozenset(x.spec.name for x in each) for each in by_rank]
+        # A rank belongs to its stage even if its flat range has no element of some parameter.
+        described = ranks.share(sorted(getattr(own.module, "blocks", ())))
+        stages = [
+            frozenset(names).union(x.spec.name for x in each)
+            for names, each in zip(described, by_rank, strict=True)
+        ]
+        firsts = list(map(stages.index, stages))
+        self.placements = {name: _placement(name, x, firsts) for name, x in by_name.items()}
         if batches is None:
             _check_stages(stages)
         if batches is not None or len(set(stages)) > 1:
             self._check_replicas(ranks, own, stages, batches or ())
 
     def name_of(self, name: str) -> str:
-        """Returns the model's name for a parameter that a rank may know by a tied name."""
-        return self._names.get(name, name)
+        """Returns the model's name for a view, or a parameter that a rank knows by a tied name."""
+        return self._names.get(name := whole_name(name), name)
+
+    def _rows(self, own: ModuleParameters) -> list[tuple[object, ...]]:
+        merged = {spec.name for spec in own.tensors}
+        return [
+            (
+                (name, is_source(own.named[name])),
+                (whole_shape(own.named[name]), x.dtype, x.role, x.aliases),
+                name in merged,
+                self.boxes[name],
+            )
+            for name, x in own.specs.items()
+        ]
 
     def _check_replicas(
         self,
@@ -113,6 +130,7 @@ class WholeModel:
                     Reason.LAYOUT_MISMATCH,
                     f"ranks {first.rank} and {other.rank} have different weights under the name "
                     f"{first.name!r}; give each parameter the name that it has in the whole model, "
+                    "describe shards with placement=..., "
                     "or make the two equal if they are tied",
                     tensor=first.name,
                 )
@@ -125,9 +143,10 @@ def _own_boxes(own: ModuleParameters) -> dict[str, Box]:
 
 
 def _entry(rank: int, row: Sequence[Any]) -> _Entry:
-    name, shape, dtype, role, aliases, is_merged, box = row
-    spec = TensorSpec(name=name, shape=shape, dtype=dtype, role=Role(role), aliases=aliases)
-    return _Entry(Holder(rank, name), spec, is_merged, tuple(map(tuple, box)))
+    holder, (shape, dtype, role, aliases), is_merged, box = row
+    name, *aliases = map(whole_name, [holder[0], *aliases])
+    spec = TensorSpec(name=name, shape=shape, dtype=dtype, role=Role(role), aliases=tuple(aliases))
+    return _Entry(Holder(rank, *holder), spec, is_merged, tuple(map(tuple, box)))
 
 
 def _first_names(groups: Iterable[Sequence[str]]) -> dict[str, str]:
@@ -157,7 +176,8 @@ def _combined(name: str, entries: Sequence[_Entry]) -> TensorSpec:
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
             f"parameter {name!r} is {kind(first)} on rank {first.holder.rank} and {kind(other)} on "
-            f"rank {other.holder.rank}; a name must mean the same parameter on every rank",
+            f"rank {other.holder.rank}; a name must mean the same parameter on every rank, and "
+            "shards need a placement",
             tensor=name,
         )
     names = {x for entry in entries for x in (entry.spec.name, *entry.spec.aliases)}
@@ -171,12 +191,20 @@ def _combined(name: str, entries: Sequence[_Entry]) -> TensorSpec:
     )
 
 
-def _placement(name: str, entries: Sequence[_Entry]) -> Placement:
+def _placement(name: str, entries: Sequence[_Entry], stages: Sequence[int]) -> Holders:
+    if any(VIEW_MARK in x.holder.name for x in entries):
+        # Replicas may be cut differently, as flat ranges of an embedding are on two stages.
+        sources = (x for x in entries if x.holder.is_source)
+        kept = set(disjoint(x.box for x in sorted(sources, key=lambda x: stages[x.holder.rank])))
+        entries = [
+            x if x.box in kept else x._replace(holder=x.holder._replace(is_source=False))
+            for x in entries
+        ]
     placement = placement_of((x.holder, x.box) for x in entries)
     if not is_complete(placement, entries[0].spec.shape):
         raise impossible(
             f"the shards of parameter {name!r} do not add up to one tensor; every rank of its mesh "
-            "must pass it, and tied weights must be sharded alike",
+            "must pass it, placements must cover it, and tied DTensors must be sharded alike",
             name,
         )
     return placement
@@ -205,6 +233,7 @@ def _across_stages(
         (first, x)
         for x in others
         if x.name == first.name
+        and VIEW_MARK not in x.name
         and (
             stages[x.rank] != stages[first.rank]
             or batch_of.get(x.rank, -1) == batch_of.get(first.rank)

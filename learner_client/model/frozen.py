@@ -11,6 +11,7 @@ import xxhash
 from torch import Tensor, nn
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.views import View
 
 _LOG = logging.getLogger(__name__)
 
@@ -61,7 +62,11 @@ def can_share(parameter: Tensor) -> bool:
     """Whether a frozen parameter passes through the synchronizer without changing a bit."""
     placements = getattr(parameter, "placements", None)
     if placements is None:
-        is_plain = type(parameter.data) is Tensor and type(parameter) in (nn.Parameter, Tensor)
+        is_plain = type(parameter.data) is Tensor and type(parameter) in (
+            nn.Parameter,
+            Tensor,
+            View,
+        )
     else:
         is_plain = all(
             type(x).__name__ in ("Shard", "_StridedShard", "Replicate") for x in placements

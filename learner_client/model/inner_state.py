@@ -18,11 +18,14 @@ from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
 from learner_client.model.optimizers import Slots, is_partitioned, layers_of
 from learner_client.model.parameters import plain_name
-from learner_client.model.parts import Model, module_of
+from learner_client.model.parts import Model
+from learner_client.model.placed import placed
+from learner_client.model.placement import PlacementProvider
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.slots import Forms, Stepped, kind_of
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
+from learner_client.model.views import View
 from learner_client.model.weight_copies import KNOWN_KEYS, WeightCopiesAdapter, adapted_copies
 
 PREFIX: Final = "optimizer."
@@ -69,10 +72,13 @@ class OptimizerState:
             the wrapped optimizer is used.
         weight_copies: as for ``Learner``. Needed if the optimizer steps copies of the parameters
             instead of the parameters themselves.
+        placement: as for ``Island``, which takes it from here. Needed if the optimizer steps flat
+            partitions.
 
     Attributes:
         optimizers: as given.
         weight_copies: as given.
+        placement: as given.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` as ``check``.
@@ -84,13 +90,18 @@ class OptimizerState:
         optimizer: Optimizer | Sequence[Optimizer],
         *,
         weight_copies: WeightCopiesAdapter | None = None,
+        placement: PlacementProvider | None = None,
     ) -> None:
-        self._model = module_of(model)
+        self._model, self.placement = placed(model, placement), placement
         self.optimizers = tuple(optimizer) if isinstance(optimizer, Sequence) else (optimizer,)
         self.weight_copies = weight_copies
         if not self.optimizers:
             raise _unfit("the list of optimizers is empty; give those that train the model")
         self.check()
+
+    def use_model(self, model: torch.nn.Module) -> None:
+        """Takes the names and views of an island's ``PlacedModel`` from now on."""
+        self._model = model
 
     def check(self) -> None:
         """Validates the current parameter groups.
@@ -120,7 +131,7 @@ class OptimizerState:
     def live(self) -> NotedTensors:
         """Like `capture`, without a copy. The notes have the forms, and each optimizer's keys."""
         local = self._local_parameters()
-        known = {id(x.parameter) for x in local.values()}
+        known = {*(id(x.parameter) for x in local.values()), *map(id, self._memories)}
         for optimizer in {x.optimizer for x in local.values()}:
             if any(id(key) not in known for key in optimizer.state):
                 raise _unfit(
@@ -156,14 +167,21 @@ class OptimizerState:
         # An overriding method may still use the state after calling this one.
         may_keep = isinstance(state, NotedTensors) and state.is_disposable
         may_keep = may_keep and type(self).restore is OptimizerState.restore
-        built: dict[str, Slots] = {}
-        writes = []
+        by_tensor: dict[torch.Tensor, list[str]] = {}
         for name in filter(given.__contains__, local):
-            tensors, stepped = given[name], local[name]
-            check_finite({f"{key} of {name!r}": x for key, x in tensors.items()})
-            _check_fits(name, tensors, stepped, notes.get("keys"))
-            own_forms = forms.get(name) or _released_forms(tensors, stepped)
-            built[name], more = slots.unflatten(tensors, own_forms, stepped, may_keep=may_keep)
+            check_finite({f"{key} of {name!r}": x for key, x in given[name].items()})
+            _check_fits(name, given[name], local[name], notes.get("keys"))
+            by_tensor.setdefault(local[name].parameter, []).append(name)
+        built: dict[torch.Tensor, Slots] = {}
+        writes = []
+        for tensor, names in by_tensor.items():
+            first, stepped = given[names[0]], local[names[0]]
+            own_forms = forms.get(names[0]) or _released_forms(first, stepped)
+            if stepped.view is None:
+                built[tensor], more = slots.unflatten(first, own_forms, stepped, may_keep=may_keep)
+            else:
+                states = [(local[name], given[name]) for name in names]
+                built[tensor], more = slots.unflatten_views(states, own_forms)
             writes += more
 
         @torch.no_grad()
@@ -171,9 +189,9 @@ class OptimizerState:
             for target, values in writes:
                 write_values(target, values)
                 note_progress()
-            for name, (optimizer, _, parameter) in local.items():
-                if name in built:
-                    optimizer.state[parameter] = built[name]
+            for optimizer, _, parameter, _ in local.values():
+                if parameter in built:
+                    optimizer.state[parameter] = built[parameter]
                 else:
                     optimizer.state.pop(parameter, None)
 
@@ -200,8 +218,9 @@ class OptimizerState:
     @torch.no_grad()
     def repair(self) -> None:
         """Sets NaN or infinite state to zero; in place, since CUDA graphs may refer to it."""
-        for stepped in self._local_parameters().values():
-            (optimizer, _, parameter), (tensors, forms) = stepped, _flat(stepped)
+        whole = {x.parameter: x._replace(view=None) for x in self._local_parameters().values()}
+        for stepped in whole.values():
+            (optimizer, _, parameter, _), (tensors, forms) = stepped, _flat(stepped)
             broken = {
                 k: torch.zeros((), device="cpu") for k in tensors if not is_finite(tensors[k])
             }
@@ -216,6 +235,11 @@ class OptimizerState:
                 optimizer.state[parameter], _ = slots.unflatten(
                     tensors, forms, stepped, may_keep=False
                 )
+
+    @property
+    def _memories(self) -> set[torch.Tensor]:
+        """The tensors that placements name. Some may hold nothing but padding on this rank."""
+        return getattr(self._model, "memories", set())
 
     def _local_parameters(self) -> dict[str, Stepped]:
         """As `_parameters`, without those whose state another rank keeps."""
@@ -237,18 +261,31 @@ class OptimizerState:
                     "give each parameter to one, tied ones too"
                 )
             held |= own
-        named = {}
+        named, unused = {}, held.keys() - self._memories
         for name, parameter in self._model.named_parameters():
-            for tensor in (parameter, *adapted_copies(self.weight_copies, parameter)):
-                if tensor in held:
-                    named[plain_name(name)] = held.pop(tensor)
-        if held:
+            view = parameter if isinstance(parameter, View) else None
+            if (own_tensor := parameter if view is None else view.stepped) is None:
+                continue
+            for tensor in (own_tensor, *adapted_copies(self.weight_copies, own_tensor)):
+                if stepped := held.get(tensor) or (view is not None and self._unlisted(view)):
+                    is_part = view is not None and view.shape != local_tensor(tensor).shape
+                    named[plain_name(name)] = stepped._replace(view=view if is_part else None)
+                    unused.discard(tensor)
+        if unused:
             raise _unfit(
-                f"the optimizer has {len(held)} parameters that the model lacks; give the model "
+                f"the optimizer has {len(unused)} parameters that the model lacks; give the model "
                 "whose parameters it trains or, if they are master weights, name them with "
                 "weight_copies=..."
             )
         return named
+
+    def _unlisted(self, view: View) -> Stepped | None:
+        """ZeRO 3 lists master weights in its optimizer's groups only while it steps them."""
+        optimizer, *others = (layers_of(x)[-1] for x in self.optimizers)
+        is_listing = any(group["params"] for group in optimizer.param_groups)
+        if others or view.stepped is None or not view.has_master or is_listing:
+            return None
+        return Stepped(optimizer, optimizer.param_groups[0], view.stepped)
 
 
 def copied(tensors: Mapping[str, torch.Tensor]) -> NotedTensors:
@@ -315,7 +352,15 @@ def _flat(stepped: Stepped) -> tuple[dict[str, torch.Tensor], Forms]:
         vector = own["old_dirs"][0]
         num_pairs = (_HISTORY_BYTES * vector.numel() + _HISTORY_EXTRA_BYTES) // (2 * vector.nbytes)
         own = {k: x[-num_pairs:] if k in _HISTORY else x for k, x in own.items() if k != "al"}
-    return slots.flatten(own, stepped.parameter)
+    tensors, forms = slots.flatten(own, stepped.parameter)
+    return {key: _cut(stepped, x) for key, x in tensors.items()}, forms
+
+
+def _cut(stepped: Stepped, tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a view's part of state that has the stepped tensor's shape, and other state whole."""
+    if stepped.view is None or tensor.shape != stepped.parameter.shape:
+        return tensor
+    return stepped.view.cut(tensor)
 
 
 def _released_forms(tensors: Mapping[str, torch.Tensor], stepped: Stepped) -> Forms:
@@ -377,7 +422,8 @@ def _check_fits(
             "learner needs the same optimizer with the same options"
         )
     for key in (known or set()) - {"step"}:
-        if (theirs := kind_of(tensors[key])) != (ours := kind_of(held.get(key, stepped.parameter))):
+        ours = kind_of(held.get(key, _cut(stepped, stepped.parameter)))
+        if (theirs := kind_of(tensors[key])) != ours:
             raise _mismatch(f"state {key} of {name!r} is {theirs}, this optimizer keeps {ours}")
 
 

@@ -29,6 +29,7 @@ from learner_client.model.replacement import ReplacementCheck
 from learner_client.model.side_stream import SideStream
 from learner_client.model.survival import SurvivalCheck
 from learner_client.model.tensors import local_tensor
+from learner_client.model.views import is_source, whole_name
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
 Region = tuple[str, tuple[slice, ...]]
@@ -188,7 +189,7 @@ class ModuleParameters:
         # An L-BFGS step is a whole minimization, which may well return to the previous point.
         is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
         self.replacement = ReplacementCheck(
-            [p for p in merged if is_checked and p.requires_grad],
+            [p for p in merged if is_checked and p.requires_grad and is_source(p)],
             [p for p in mergeable if not p.requires_grad and frozen_weights != "local"],
             lambda p: self._copies.of(p).master if p.dtype.itemsize < 4 else None,
             is_strict=check_updates == "strict",
@@ -223,8 +224,10 @@ class ModuleParameters:
         """See ``KnowsModel``."""
         if self._num_steps % CHECK_EVERY == 0:
             # A pipeline stage has only some of the tensors, and tied ones under another name.
-            names = (name for spec in layout.tensors for name in (spec.name, *spec.aliases))
-            check_all_merged(self.module, {self.named[x] for x in names if x in self.named})
+            names = {name for spec in layout.tensors for name in (spec.name, *spec.aliases)}
+            check_all_merged(
+                self.module, {x for k, x in self.named.items() if whole_name(k) in names}
+            )
         self._num_steps += 1
         if self._survival is not None:
             self._survival.on_step()
@@ -317,7 +320,8 @@ class ModuleParameters:
         return weights if weights.shape == piece.shape else weights[_index(piece)]
 
     def _watch(self, fragment: int, regions: Sequence[Region]) -> None:
-        trained = [region for region in regions if self.named[region[0]].requires_grad]
+        held = ((region, self.named[region[0]]) for region in regions)
+        trained = [region for region, x in held if x.requires_grad and is_source(x)]
         if self._survival is not None and trained:
             name, index = max(trained, key=lambda region: self.specs[region[0]].num_elements)
             names = {name for name, _ in regions}
@@ -414,13 +418,15 @@ def _embeddings(
     """Returns the parameters whose role is embedding."""
     if embedding_names is None:
         kinds = nn.Embedding | nn.EmbeddingBag
-        return {module.weight for module in model.modules() if isinstance(module, kinds)}
-    by_name = {name: parameter for parameter, names in trainable.items() for name in names}
+        weights = {module.weight for module in model.modules() if isinstance(module, kinds)}
+        return set(getattr(model, "stand_ins", set)(weights))
+    known = {whole_name(name) for names in trainable.values() for name in names}
     for name in embedding_names:
-        if plain_name(name) not in by_name:
+        if plain_name(name) not in known:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"embedding_names has {name!r}, which is not a trainable parameter of the model; "
                 "the names are those of model.named_parameters()",
             )
-    return {by_name[plain_name(name)] for name in embedding_names}
+    given = set(map(plain_name, embedding_names))
+    return {x for x, names in trainable.items() if not given.isdisjoint(map(whole_name, names))}

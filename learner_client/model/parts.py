@@ -26,10 +26,10 @@ def module_of(model: Model) -> nn.Module:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if there is no part, or two parameters have one name.
     """
     parts = [without_ddp(part) for part in parts_of(model)]
-    return parts[0] if len(parts) == 1 else _Parts(parts)
+    return parts[0] if len(parts) == 1 else Parts(parts)
 
 
-class _Parts(nn.Module):
+class Parts(nn.Module):
     """Unlike ``nn.ModuleList``, it adds no prefix to the names within its parts."""
 
     def __init__(self, parts: Sequence[nn.Module]) -> None:
@@ -50,10 +50,12 @@ class _Parts(nn.Module):
     def named_modules(
         self, memo: set[nn.Module] | None = None, prefix: str = "", remove_duplicate: bool = True
     ) -> Iterator[tuple[str, nn.Module]]:
+        """Yields the modules of all parts."""
         memo = set() if memo is None else memo
         for part in self.parts:
             yield from part.named_modules(memo, prefix, remove_duplicate)
 
     def state_dict(self, *arguments: Any, **options: Any) -> dict[str, Any]:  # type: ignore[override] # noqa: ANN401
+        """Returns the states of all parts in one dict."""
         states = (part.state_dict(*arguments, **options) for part in self.parts)
         return {name: value for state in states for name, value in state.items()}

@@ -93,9 +93,9 @@ class RecipeRecorder(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self._origins: dict[torch.UntypedStorage, _Origin] = {}
 
-    def stand_in(self, name: str, like: Tensor) -> Tensor:
-        """Returns a meta tensor for a source. For a DTensor it has the shape of the whole."""
-        return self._new(like.shape, like.dtype, name, frozenset({name}))
+    def stand_in(self, name: str, like: Tensor, shape: Sequence[int] | None = None) -> Tensor:
+        """Returns a meta tensor for a source, by default in its shape; a DTensor's is whole."""
+        return self._new(torch.Size(shape or like.shape), like.dtype, name, frozenset({name}))
 
     def recipe_of(self, tensor: Tensor) -> Recipe | None:
         """Returns the recipe of a result; None unless it only rearranges stand-ins."""

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import local_tensor, spread_elements
+from learner_client.model.views import View
 
 _NUM_TENSORS: Final = 6
-_NUM_ELEMENTS: Final = 64
 _ROUNDING: Final = 2.0**-8
 """Relative change that a round trip through bf16 can cause."""
 _MAX_UNHASHED: Final = 128
@@ -67,7 +67,7 @@ class ReplacementCheck:
         held = [x for x in held if x.device == held[0].device]
         # An odd stride meets both weights and biases, which tend to alternate.
         self._sampled = held[: -1 : math.ceil(len(held) / _NUM_TENSORS) | 1] + held[-1:]
-        self._sizes = [len(_spread_elements(x)) for x in self._sampled]
+        self._sizes = [len(spread_elements(x)) for x in self._sampled]
         self._frozen, self._frozen_at_join = frozen, b""
         self._master_of, self._is_strict = master_of, is_strict
         self._history = _History()
@@ -173,14 +173,14 @@ class ReplacementCheck:
         """Returns the followed weights in the model's precision, which a checkpoint has too."""
         parts = []
         for parameter, source in zip(self._sampled, self._sources(), strict=True):
-            part = _spread_elements(source)
+            part = spread_elements(source)
             parts.append(
                 part if source is parameter else part.to(parameter.device, parameter.dtype)
             )
         return torch.cat(parts)
 
     def _sample_frozen(self) -> bytes:
-        return b"".join(_spread_elements(x).float().cpu().numpy().tobytes() for x in self._frozen)
+        return b"".join(spread_elements(x).float().cpu().numpy().tobytes() for x in self._frozen)
 
     def _count_writes(self) -> int | None:
         if self._expected is None or self._expected.is_cpu:
@@ -240,18 +240,9 @@ def _hashes_of(samples: Sequence[Tensor]) -> list[int]:
     return [hash(row.tobytes()) for row in rows.cpu().numpy()]
 
 
-def _spread_elements(tensor: Tensor) -> Tensor:
-    """Returns evenly spaced elements of this rank's part as a vector, without copying all of it."""
-    local = local_tensor(tensor)
-    stride = local.numel() // _NUM_ELEMENTS | 1
-    if local.is_contiguous():
-        return local.view(-1)[::stride]
-    return local.take(torch.arange(0, local.numel(), stride, device=local.device))
-
-
 def _holds(held: Tensor, wanted: Tensor) -> bool:
     """Whether an optimizer's tensor is the wanted one, or a flat buffer that contains it."""
-    if held is wanted or isinstance(wanted, nn.Parameter):
+    if held is wanted or (isinstance(wanted, nn.Parameter) and not isinstance(wanted, View)):
         return held is wanted
     local = local_tensor(held)
     is_plain = type(local) is Tensor and local.layout is torch.strided

@@ -11,7 +11,7 @@ import dataclasses
 import json
 import logging
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -21,6 +21,8 @@ from learner_client.errors import some_of
 from learner_client.model.export_names import Adapter, ExportNames
 from learner_client.model.module_buffers import persistent_buffers
 from learner_client.model.parameters import ModuleParameters, plain_name
+from learner_client.model.parts import module_of
+from learner_client.model.placed import PlacedModel
 from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
 
 _LOG = logging.getLogger("learner_client")
@@ -30,22 +32,29 @@ _MAX_JSON_BYTES: Final = 16 << 20
 
 _PEFT_PREFIX: Final = "base_model.model."
 
+Shapes = Mapping[int, Sequence[int]]
+"""The whole shapes of the parameters that have a placement, by their ``id``."""
+
 
 def describe_names(model: nn.Module) -> ExportNames:
     """Describes the saved forms of a model, or of this rank's part, without DDP's wrapper.
 
     A failure is recorded in the result, and not raised.
     """
-    names = ExportNames()
+    names, shapes = ExportNames(), {}
+    if isinstance(model, PlacedModel):
+        if model.is_renamed:  # The rank's own state_dict() then says nothing about the whole model.
+            return names
+        model, shapes = module_of(list(model.parts)), model.shapes
     # Both run the user's code in a way that it may not expect, which must not prevent training.
     try:
         if any(map(_customizes_state_dict, model.modules())):
-            names = _describe_state_dict(model)
+            names = _describe_state_dict(model, shapes)
     except Exception as error:
         _LOG.debug("state_dict() cannot be described for exports", exc_info=True)
         names = ExportNames(state_dict_problem=repr(error)[:200])
     try:
-        return dataclasses.replace(names, adapters=_describe_adapters(model))
+        return dataclasses.replace(names, adapters=_describe_adapters(model, shapes))
     except Exception as error:
         _LOG.debug("the adapter cannot be described for exports", exc_info=True)
         return dataclasses.replace(names, adapter_problem=repr(error)[:200])
@@ -73,10 +82,15 @@ def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
     return {name: x for name, x in tensors.items() if not nn.parameter.is_lazy(x)}
 
 
-def _stand_ins(recorder: RecipeRecorder, tensors: Mapping[str, Tensor]) -> dict[int, Tensor]:
+def _stand_ins(
+    recorder: RecipeRecorder, tensors: Mapping[str, Tensor], shapes: Shapes
+) -> dict[int, Tensor]:
     """Returns a stand-in by the id of each tensor. A tied tensor has its first name."""
     first_names = {id(tensor): name for name, tensor in reversed(list(tensors.items()))}
-    return {key: recorder.stand_in(name, tensors[name]) for key, name in first_names.items()}
+    return {
+        key: recorder.stand_in(name, tensors[name], shapes.get(key))
+        for key, name in first_names.items()
+    }
 
 
 # -- state_dict() ---------------------------------------------------------------------------------
@@ -89,9 +103,9 @@ def _customizes_state_dict(module: nn.Module) -> bool:
     )
 
 
-def _describe_state_dict(model: nn.Module) -> ExportNames:
+def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
     recorder, tensors = RecipeRecorder(), _tensors_of(model)
-    with _standing_in(model, _stand_ins(recorder, tensors)), torch.no_grad(), recorder:
+    with _standing_in(model, _stand_ins(recorder, tensors, shapes)), torch.no_grad(), recorder:
         state = model.state_dict()
     kept: set[str] = set()
     added, computed = {}, []
@@ -133,7 +147,7 @@ def _standing_in(model: nn.Module, stand_ins: Mapping[int, Tensor]) -> Iterator[
 # -- PEFT -----------------------------------------------------------------------------------------
 
 
-def _describe_adapters(model: nn.Module) -> dict[str, Adapter]:
+def _describe_adapters(model: nn.Module, shapes: Shapes) -> dict[str, Adapter]:
     """Returns the trained adapters; none unless a PEFT model holds all that is trained."""
     if (peft := sys.modules.get("peft")) is None:
         return {}
@@ -149,7 +163,7 @@ def _describe_adapters(model: nn.Module) -> dict[str, Adapter]:
     if not learned <= set(map(id, inner.values())):
         raise ValueError("the model trains tensors outside of its PEFT model")
     recorder = RecipeRecorder()
-    stand_ins = _stand_ins(recorder, tensors)
+    stand_ins = _stand_ins(recorder, tensors, shapes)
     state = {name: stand_ins[id(tensor)] for name, tensor in inner.items()}
     saved = {
         name: _saved_by_peft(peft, tuned, name, state, recorder) for name in _configs_of(tuned)

@@ -7,7 +7,7 @@ int64, float64 or bool scalar returns as a Python number. Entry i of a list or d
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.model.optimizers import Slots
 from learner_client.model.tensors import local_tensor
+from learner_client.model.views import View
 
 Forms = dict[str, dict[str, Any]]
 """JSON objects by key."""
@@ -25,11 +26,12 @@ _NUMBERS: Final = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
 class Stepped(NamedTuple):
-    """A tensor that an optimizer steps, and its parameter group there."""
+    """A tensor that an optimizer steps, its parameter group there, and a view of part of it."""
 
     optimizer: Optimizer
     group: Mapping[str, Any]
     parameter: Tensor
+    view: View | None = None
 
 
 def flatten(slots: Slots, parameter: Tensor) -> tuple[dict[str, Tensor], Forms]:
@@ -88,7 +90,7 @@ def unflatten(
     Returns:
         The slots, and each of their tensors with the values that are still to be written into it.
     """
-    optimizer, group, parameter = stepped
+    optimizer, group, parameter, _ = stepped
     steps_on_device = group.get("fused") or group.get("capturable")
     live, live_forms = flatten(optimizer.state.get(parameter, {}), parameter)
     writes = []
@@ -121,6 +123,27 @@ def unflatten(
 
     keys = [key for key in {**tensors, **forms} if key.rpartition(":")[0] not in forms]
     return {key: build(key) for key in keys}, writes
+
+
+def unflatten_views(
+    states: Sequence[tuple[Stepped, Mapping[str, Tensor]]], forms: Forms
+) -> tuple[Slots, list[tuple[Tensor, Tensor]]]:
+    """Like `unflatten`, for the states of the views of one tensor. What no view has becomes 0."""
+    stepped, whole = states[0][0], dict[str, Tensor]()
+    cut_keys = {key for x, own in states for key in own if key != "step"} - {
+        key for x, own in states for key in own if x.view is None or own[key].shape != x.view.shape
+    }
+    for _, own in states:
+        whole |= own
+    for key in cut_keys:
+        zero = whole[key].new_zeros(())
+        whole[key] = zero.expand(local_tensor(stepped.parameter).shape)
+    built, writes = unflatten(whole, forms, stepped, may_keep=False)
+    targets, _ = flatten(built, stepped.parameter)
+    for (*_, view), own in states:
+        assert view is not None
+        writes += [(view.cut(targets[key]), own[key]) for key in cut_keys & own.keys()]
+    return built, writes
 
 
 def kind_of(tensor: Tensor) -> tuple[tuple[int, ...], torch.dtype]:

@@ -10,6 +10,7 @@ import torch
 from decoupled_diloco.kernels import Floats
 
 _SAMPLES_PER_DIMENSION: Final = 16
+_NUM_SPREAD: Final = 64
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
@@ -34,3 +35,12 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """Returns a view of evenly spaced elements, fewer than 32 along each dimension."""
     steps = (max(1, size // _SAMPLES_PER_DIMENSION) for size in tensor.shape)
     return tensor[tuple(slice(None, None, step) for step in steps)]
+
+
+def spread_elements(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns evenly spaced elements of this rank's part as a vector, without copying all of it."""
+    local = local_tensor(tensor)
+    stride = local.numel() // _NUM_SPREAD | 1
+    if local.is_contiguous():
+        return local.view(-1)[::stride]
+    return local.take(torch.arange(0, local.numel(), stride, device=local.device))

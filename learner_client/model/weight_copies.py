@@ -20,6 +20,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
 from learner_client.model.subclasses import is_encoded
 from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.views import View
 
 _Copies = Tensor | Sequence[Tensor] | None
 WeightCopiesAdapter = Mapping[Tensor, _Copies] | Callable[[Tensor], _Copies]
@@ -71,6 +72,8 @@ class WeightCopies:
         Raises:
             UsageError: ``CONFIG_INVALID`` if the adapter returns a tensor of another size.
         """
+        if isinstance(parameter, View):
+            return self._of_view(parameter)
         found = list(self._from_adapter(parameter)) or list(self._from_optimizers(parameter))
         if not found:
             return Copies(None, [])
@@ -95,6 +98,8 @@ class WeightCopies:
             is_final: whether training has ended. Until then, only copies that are known to give
                 evaluation weights are set, because moving an anchor makes the next step jump.
         """
+        if isinstance(parameter, View) and parameter.stepped is not None:
+            parameter = parameter.stepped
         master, others = self.of(parameter)
         chosen = {
             local_tensor(value).data_ptr()
@@ -122,6 +127,13 @@ class WeightCopies:
                 for key, pairs in _candidates(layer).items():
                     if (index, key) not in self._is_master and _are_close(pairs):
                         self._is_master[index, key] = _are_masters(pairs)
+
+    def _of_view(self, view: View) -> Copies:
+        if view.stepped is None:
+            return Copies(None, [])
+        master, others = self.of(view.stepped)
+        master = view.stepped if view.has_master else master
+        return Copies(None if master is None else view.cut(master), list(map(view.cut, others)))
 
     def _from_adapter(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
         for index, copy in enumerate(adapted_copies(self._adapter, parameter)):

@@ -102,6 +102,23 @@ def test_islands_end_with_the_same_bits_after_a_rank_is_killed(serve, tmp_path, 
     assert digests == digests[:1] * 4 != []
 
 
+@pytest.mark.release
+def test_hand_made_tensor_parallelism_shares_a_run_with_the_whole_model(serve, monkeypatch):
+    run = serve(num_learners=2, quorum=2, total_global_steps=40)
+    monkeypatch.setenv("DILOCO_ADDRESS", run.address)
+    islands = [
+        [*TORCHRUN[:-1], f"--nproc-per-node={n}", EXAMPLES / "tensor_parallel.py"] for n in "12"
+    ]
+    with (
+        python(islands[0], env=os.environ | {"DILOCO_LEARNER_ID": "a"}) as whole,
+        python(islands[1], env=os.environ | {"DILOCO_LEARNER_ID": "b"}) as halves,
+    ):
+        assert (whole.wait(200), halves.wait(200)) == (0, 0)
+    for row in map(run.row, "ab"):
+        assert row.tokens_processed == 64 * row.local_step
+        assert 0 < row.loss < LEARNED
+
+
 @pytest.mark.parametrize("name", ["stateful_loader", "streaming_text"])
 def test_an_example_needs_no_arguments(name, capfd):
     pythons([EXAMPLES / f"{name}.py"])

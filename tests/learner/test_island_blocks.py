@@ -83,7 +83,7 @@ def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
         pieces.append(cut(whole, piece).flatten())
         changed = whole.clone()
         cut(changed, piece).neg_()
-        for (rank, name), box in held:
+        for (rank, name, _), box in held:
             local[rank][name] = cut(whole, box).clone(), cut(changed, box)
     expected = torch.cat(pieces)
     owners = data.draw(st.permutations(RANKS))

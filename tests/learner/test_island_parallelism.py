@@ -65,6 +65,10 @@ async def digests_of_one_process(path, settings, dtype="float32"):
         ("experts", 3, INT4, "float32", [0, 1, 2, 3]),
         ("pipeline", 2, {}, "bfloat16", [0, 1, 0, 1]),
         ("parts", 0, {"codec_up": "bf16+zstd", "codec_down": "int2"}, "float32", [0, 0, 1, 1]),
+        ("by hand", 0, INT4, "float32", [0, 0, 1, 1]),
+        ("zero 2", 2, INT4, "float32", [0, 1, 2, 3]),
+        pytest.param("zero 3", 0, INT4, "float32", [0, 1, 2, 3], marks=release),
+        pytest.param("zero stages", 0, {}, "float32", [0, 1, 0, 1], marks=release),
         pytest.param("ddp", 3, INT4, "bfloat16", [0, 1, 2, 3], marks=release),
     ],
 )
@@ -161,16 +165,62 @@ async def test_the_optimizer_state_survives_a_restart(jobs, tmp_path, kind):
     assert await jobs()(cases.restart, kind, str(tmp_path), False) == [True] * 4
 
 
-async def test_a_restart_keeps_the_progress_of_fragments_without_an_update(jobs, tmp_path):
+@pytest.mark.parametrize(
+    ("saving", "loading"),
+    [
+        ("zero stages", "zero 3"),
+        pytest.param("zero stages", "zero stages", marks=release),
+        pytest.param("by hand", "zero 2", marks=release),
+        pytest.param("zero 3", "tensor", marks=release),
+        pytest.param("tensor", "by hand", marks=release),
+    ],
+)
+async def test_the_optimizer_state_of_any_placement_is_resharded(jobs, tmp_path, saving, loading):
+    await jobs()(cases.restart, saving, str(tmp_path), True)
+    assert await jobs()(cases.restart, loading, str(tmp_path), False) == [True] * 4
+
+
+async def test_updates_reach_flat_master_weights_without_rounding(jobs, tmp_path):
+    job = jobs()
+    async with running(tmp_path, 0, alone()) as replica:
+        await job(cases.enter, "zero stages", replica.address, {}, "bfloat16")
+        await job(cases.rounds, 2)
+        assert await job(cases.has_published_weights) == [True] * 4
+        await job(cases.leave)
+
+
+@pytest.mark.parametrize(
+    ("which", "expected"),
+    [
+        ("halves of a layer", "step 1: parameter '0.weight' began with different weights"),
+        ("experts", "step 1: parameter '1.weight' drifts apart between ranks 0 and 1"),
+        ("experts after a warm-up", "step 2: parameter '1.weight' drifts apart"),
+        ("experts, unchecked", "trains"),
+        ("different first weights", "trains"),
+        ("different first weights, one batch", "trains"),
+        ("gathered features", "trains"),
+        ("noisy kernels", "trains"),
+        ("broadcast after the step", "trains"),
+        ("local steps from step 6 on", "trains"),
+    ],
+)
+async def test_plain_tensors_of_one_name_must_be_replicas(jobs, which, expected):
+    (found,) = set(await jobs()(cases.replicas, which))
+    assert found.startswith(expected)
+    assert expected == "trains" or "placement=" in found
+
+
+@pytest.mark.parametrize("kind", ["tensor", "zero 2"])
+async def test_a_restart_keeps_the_progress_of_fragments_without_an_update(jobs, tmp_path, kind):
     # Without an optimizer, the check would take the training for a change after the last step.
     job, options = jobs(), {"checkpoints": str(tmp_path / "own"), "check_updates": False}
     async with running(tmp_path / "run", 0, alone()) as replica:
-        await job(cases.enter, "tensor", replica.address, options)
+        await job(cases.enter, kind, replica.address, options)
         first = await job(cases.checksum)
         await job(cases.rounds, 2)
         before = await job(cases.checksum)
         await job(cases.leave)
-        await job(cases.enter, "tensor", replica.address, options)
+        await job(cases.enter, kind, replica.address, options)
         assert await job(cases.checksum) == before != first
         await job(cases.rounds, 1)
         await job(cases.leave)
@@ -220,7 +270,13 @@ async def training(replica, *, has_moments=False, **options):
 
 @pytest.mark.parametrize(
     ("giving", "taking", "num_shards"),
-    [("tensor", "pipeline", 3), pytest.param("experts", "parts", 0, marks=release)],
+    [
+        ("tensor", "pipeline", 3),
+        pytest.param("experts", "parts", 0, marks=release),
+        pytest.param("zero 3", "by hand", 0, marks=release),
+        pytest.param("by hand", "zero 2", 0, marks=release),
+        pytest.param("zero stages", "zero stages", 0, marks=release),
+    ],
 )
 async def test_islands_recover_from_rank_to_rank(jobs, tmp_path, giving, taking, num_shards):
     donor, taker = jobs(0), jobs(1)

@@ -22,15 +22,16 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import DilocoError, Reason
-from learner_client import Island, OptimizerState
+from learner_client import Island, OptimizerState, RunSettings
 from learner_client.island import shares, transfers
-from learner_client.island.boxes import box_of
 from learner_client.island.lane import Lane
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parts import module_of
 from learner_client.model.tensors import local_tensor
+from learner_client.model.views import box_of
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
+from tests.support.learner import placed_models
 
 TIES = [("embed.weight", "head.weight")]
 PATIENCE_S = 120
@@ -76,6 +77,8 @@ def spread(kind: str, dtype: str):
     model = plain_model(dtype)
     if kind == "ddp":
         return DistributedDataParallel(model), {}
+    if kind in placed_models.KINDS:
+        return placed_models.KINDS[kind](model)
     if kind == "pipeline":  # two stages, each sharded over two ranks
         grid = mesh("stage", "shard")
         own = stage(dtype, [[0, 1], [2, 3]][grid["stage"].get_local_rank()])
@@ -98,15 +101,23 @@ def spread(kind: str, dtype: str):
 @torch.no_grad()
 def train(model) -> None:
     """Changes each weight by a function of its value, so that any sharding gives the same bits."""
-    for parameter in module_of(model).parameters():
+    for parameter in stepped(model):
         weights = local_tensor(parameter)
         weights += (weights * 37).frac() * 0.0625
+    if hasattr(model, "partition"):
+        model.partition.after_step()
+
+
+def stepped(model) -> list[torch.Tensor]:
+    if hasattr(model, "partition"):
+        return [model.partition.master]
+    return list(module_of(model).parameters())
 
 
 def with_moments(model) -> torch.optim.Optimizer:
     """Returns an optimizer whose moments are a function of the weights, which it leaves alone."""
-    optimizer = torch.optim.SGD(module_of(model).parameters(), lr=0.0, momentum=0.5)
-    for parameter in module_of(model).parameters():
+    optimizer = torch.optim.SGD(stepped(model), lr=0.0, momentum=0.5)
+    for parameter in stepped(model):
         parameter.grad = parameter.detach() * 2
     optimizer.step()
     return optimizer
@@ -117,15 +128,16 @@ def with_moments(model) -> torch.optim.Optimizer:
 
 def enter(kind: str, address: str, options: dict, dtype: str = "float32") -> list:
     now.model, arguments = spread(kind, dtype)
-    now.bytes, now.dtype = {"pushed": 0, "in lanes": 0}, dtype
+    now.bytes, now.dtype, now.kind = {"pushed": 0, "in lanes": 0}, dtype, kind
     _count(Routes, "upload", "pushed", lambda _push, part, _upload: len(part.payload))
     _count(Lane, "send", "in lanes", len)
     _count(Lane, "receive", "in lanes", lambda num_bytes, _digest: num_bytes)
     if options.pop("has_moments", False):
         now.optimizer = with_moments(now.model)
     else:
-        now.optimizer = torch.optim.SGD(module_of(now.model).parameters(), momentum=0.5)
-    arguments["inner_state"] = OptimizerState(now.model, now.optimizer)
+        now.optimizer = torch.optim.SGD(stepped(now.model), momentum=0.5)
+    now.placement = arguments.pop("placement", None)
+    arguments["inner_state"] = OptimizerState(now.model, now.optimizer, placement=now.placement)
     patches.enter_context(mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 999_999))
     options = {"learner_id": "island", "address": address, **arguments, **options}
     now.island = Island(now.model, **options).__enter__()
@@ -202,6 +214,12 @@ def lack_credentials(rank: int) -> None:
 def has_first_moments() -> bool:
     """Whether the optimizer has the moments that `with_moments` gives the first weights."""
     first = dict(plain_model(now.dtype).named_parameters(remove_duplicate=False))
+    if now.placement is not None:
+        model, _ = placed_models.KINDS[now.kind](plain_model(now.dtype))
+        return all(
+            torch.equal(now.optimizer.state[x]["momentum_buffer"], 2 * initial)
+            for x, initial in zip(stepped(now.model), stepped(model), strict=True)
+        )
     return all(
         torch.equal(
             local_tensor(now.optimizer.state[x]["momentum_buffer"]),
@@ -209,6 +227,19 @@ def has_first_moments() -> bool:
         )
         for name, x in module_of(now.model).named_parameters()
     )
+
+
+def has_published_weights() -> bool:
+    """Whether the master weights are the published ones, and all weights are those, rounded."""
+    versions = [x.digest.hex() for _, x in sorted(now.island.status.versions.items())]
+    now.island.adopt_published()
+    return now.island._ranks.on_root(_digests_of_model) == versions and has_rounded_masters()
+
+
+def has_rounded_masters() -> bool:
+    before = checksum()
+    now.model.partition.after_step()
+    return checksum() == before
 
 
 def moments() -> bool | None:
@@ -305,6 +336,23 @@ def mistake(which: str) -> list:
     with pytest.raises(DilocoError) as caught:
         Island(model, mode="local", **options)
     return [caught.value.reason, caught.value.details.get("tensor", "")]
+
+
+def replicas(which: str) -> str:
+    """Trains a model of plain tensors. Returns the step and the error, or else "trains"."""
+    model, train_step = placed_models.REPLICAS[which]()
+    options = {"check_updates": False} if "unchecked" in which else {}
+    with Island(
+        model, mode="local", settings=RunSettings(strategy="sub-tensor"), **options
+    ) as island:
+        try:
+            for step in range(1, 10):
+                after = train_step(step)
+                island.step(num_tokens=1)
+                after and after()
+        except DilocoError as error:
+            return f"step {step}: {error.message}"
+    return "trains"
 
 
 def tokens_and_samples() -> list:

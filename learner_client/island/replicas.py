@@ -1,0 +1,209 @@
+"""Verifies that the tensors which an island takes for replicas are replicas.
+
+The join overwrites all replicas with the same weights. If they are really shards, as with tensor
+parallelism over plain tensors, that destroys the model without any error.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.kernels import Floats
+from learner_client.island.blocks import Holder
+from learner_client.island.ranks import GROUP_NAME, Ranks
+from learner_client.island.whole_model import WholeModel
+from learner_client.model.frozen import digest_of_weights
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.tensors import spread_elements
+from learner_client.model.views import View, whole_name
+
+_STRICT_STEPS: Final = 4
+"""A drift in these first steps is an error. A warm-up may begin with a rate of zero."""
+_MAX_DRIFT: Final = 0.25
+"""As a share of a step. Kernels that are not deterministic stay far below it."""
+_MIN_STEP: Final = 0.05
+"""As a share of the longest step of any tensor. A shorter one may be nothing but rounding."""
+
+_REMEDY: Final = (
+    "If they are shards, describe them with placement=... (docs/islands.md) and begin a new run. "
+    "If they are replicas, average their gradients, or pass check_updates=False"
+)
+
+Samples = dict[str, str]
+"""Elements of a rank's tensors by name, as fp32 in base64."""
+
+
+class ReplicaCheck:
+    """Compares samples of the replicas in the first steps, and then ever more rarely.
+
+    Creating it is a collective. It leaves out what DTensor or DDP keeps equal.
+
+    Args:
+        ranks: the island's ranks.
+        own: this rank's parameters.
+        model: says which rank holds what.
+        parts: this rank's modules, with their wrappers.
+        is_on: whether to check at all.
+    """
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        own: ModuleParameters,
+        model: WholeModel,
+        parts: Sequence[nn.Module],
+        *,
+        is_on: bool,
+    ) -> None:
+        self._own, self._parts, self._num_steps, self._has_warned = own, parts, 0, False
+        # Sharding that the island knows of explains the collectives of a forward pass.
+        is_spread = any(isinstance(x, DTensor | View) for x in own.named.values())
+        plain = [k for k, x in own.named.items() if x.requires_grad and not isinstance(x, DTensor)]
+        by_rank = list(map(set, ranks.share(plain if is_on and _leads_ddp(parts) else [])))
+        self._pairs = [
+            (found[0], other)
+            for placement in model.placements.values()
+            for holders in placement.values()
+            if (found := [x for x in holders if x.is_source and x.name in by_rank[x.rank]])
+            for other in found[1:]
+        ]
+        self._names = {x.name for pair in self._pairs for x in pair if x.rank == ranks.rank}
+        first = ranks.share({} if is_spread else self._sample())
+        self._unequal = [
+            (a, b)
+            for a, b in self._pairs
+            if first[a.rank] and first[b.rank] and first[a.rank][a.name] != first[b.rank][b.name]
+        ]
+        self._before: Samples = {}
+        self._forward: list[Any] = []
+        self._hooks = contextlib.ExitStack()
+
+    def look_ahead(self) -> None:
+        """Call it after every call of the island, which may have written updates."""
+        self.close()
+        self._before = self._sample() if self._is_due(self._num_steps + 1) else {}
+        if self._unequal and not self._num_steps:
+            for part in self._parts:
+                self._hooks.enter_context(part.register_forward_pre_hook(self._on_input))
+                self._hooks.enter_context(part.register_forward_hook(self._on_output))
+
+    def after_step(self) -> list[Any] | None:
+        """Counts an inner step, and returns this rank's part of the argument of `judge`."""
+        self._num_steps += 1
+        return (
+            [self._before, self._sample(), self._forward] if self._is_due(self._num_steps) else None
+        )
+
+    def close(self) -> None:
+        """Removes the hooks, which watch only the first step. Idempotent."""
+        self._hooks.close()
+
+    def judge(self, rows: Sequence[Any]) -> str:
+        """Returns a warning, or nothing. Rank 0 calls it with all results of `after_step`.
+
+        Raises:
+            UsageError: ``LAYOUT_MISMATCH`` if the first steps show that they are no replicas.
+        """
+        if rows[0] is None or self._has_warned:
+            return ""
+        # Shards that the join has made equal may get equal gradients, and then never drift.
+        for a, b in self._unequal if self._num_steps == 1 else ():
+            ours, theirs = rows[a.rank][2], rows[b.rank][2]
+            if ours[2:] == [True] and ours[::2] == theirs[::2]:
+                raise _mismatch(
+                    a.name,
+                    f"began with different weights on ranks {a.rank} and {b.rank}, which compute "
+                    "one forward pass together",
+                )
+        for a, b in self._drifting(rows):
+            error = _mismatch(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
+            if self._num_steps <= _STRICT_STEPS:
+                raise error
+            self._has_warned = True
+            return error.message
+        return ""
+
+    def _drifting(self, rows: Sequence[Any]) -> Iterator[tuple[Holder, Holder]]:
+        found, longest = [], 0.0
+        for pair in self._pairs:
+            (old, new), (their_old, their_new) = (
+                [_decoded(samples[x.name]) for samples in rows[x.rank][:2]] for x in pair
+            )
+            step = max(_distance(old, new), _distance(their_old, their_new))
+            longest = max(longest, step)
+            # A script may step each tensor on one rank, and broadcast it after the island's step.
+            if _distance(old, their_new) and _distance(their_old, new):
+                found.append((pair, _distance(new, their_new), step))
+        for pair, drift, step in found:
+            if drift > _MAX_DRIFT * max(step, _MIN_STEP * longest):
+                yield pair
+
+    def _is_due(self, step: int) -> bool:
+        return bool(self._pairs) and (step <= _STRICT_STEPS or step.bit_count() == 1)
+
+    def _sample(self) -> Samples:
+        return {name: _encoded(spread_elements(self._own.weights(name))) for name in self._names}
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _on_input(self, _: nn.Module, arguments: tuple[object, ...]) -> None:
+        tensors = [x for x in tree_leaves(arguments) if type(x) is Tensor]
+        if tensors and not self._forward:
+            digests = b"".join(digest_of_weights(x) or b"" for x in tensors)
+            self._forward += [digests.hex(), _count_collectives()]
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _on_output(self, *_: object) -> None:
+        if len(self._forward) == 2:
+            self._forward.append(_count_collectives() > self._forward[1])
+
+
+def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
+    """Whether this rank is the first of those that DDP keeps equal to it, if there are any."""
+    wrappers = (getattr(x, "_orig_mod", x) for x in parts)
+    return not any(
+        x.process_group.rank() for x in wrappers if isinstance(x, DistributedDataParallel)
+    )
+
+
+def _count_collectives() -> int:
+    """Returns the collectives that this process has started in the script's own groups."""
+    count = 0
+    for group in dist.distributed_c10d._world.pg_map:
+        with contextlib.suppress(RuntimeError):  # Not every backend counts.
+            count += 0 if group.group_desc == GROUP_NAME else group._get_sequence_number_for_group()
+    return count
+
+
+def _encoded(values: Tensor) -> str:
+    return base64.b64encode(values.to("cpu", torch.float32, copy=True).numpy().tobytes()).decode()
+
+
+def _decoded(text: str) -> Floats:
+    return np.frombuffer(base64.b64decode(text), np.float32)
+
+
+def _distance(values: Floats, others: Floats) -> float:
+    """Returns the mean distance of two samples, or 0 if either is not finite."""
+    with np.errstate(all="ignore"):
+        return float(np.nan_to_num(np.abs(values - others).mean(), posinf=0))
+
+
+def _mismatch(name: str, finding: str) -> UsageError:
+    return UsageError(
+        Reason.LAYOUT_MISMATCH,
+        f"parameter {whole_name(name)!r} {finding}, but the island takes plain tensors of one name "
+        f"for replicas. {_REMEDY}",
+        tensor=whole_name(name),
+    )

@@ -1,0 +1,160 @@
+"""Parallelisms over plain tensors, for four ranks: those with a placement, and some without."""
+
+from __future__ import annotations
+
+import functools
+import re
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from learner_client import FlatRange, Placement
+
+# -- with a placement ------------------------------------------------------------------------------
+
+
+def by_hand(model: nn.Module):
+    """Two ranks share each layer. Of `up` a rank has two blocks of rows, as of a fused matrix."""
+    half, blocks, shapes = dist.get_rank() % 2, {}, {}
+    for name, parameter in model.named_parameters():
+        shapes[name], box = tuple(parameter.shape), [(0, size) for size in parameter.shape]
+        if ".up." in name:
+            dim, spans = 0, [[(0, 200), (500, 800)], [(200, 500), (800, 1027)]][half]
+        elif name.endswith("down.weight"):
+            dim, spans = 1, [[(0, 100), (900, 1027)], [(100, 900)]][half]
+        else:
+            continue
+        blocks[name] = [[*box[:dim], span, *box[dim + 1 :]] for span in spans]
+        parameter.data = torch.cat([parameter.data.narrow(dim, a, b - a) for a, b in spans], dim)
+
+    def place(name, _):
+        return Placement(name, shapes[name], blocks[name]) if name in blocks else None
+
+    return model, {"placement": place}
+
+
+class Partition:
+    """ZeRO: the parameters lie end to end, and each rank steps a range of them in fp32."""
+
+    def __init__(self, model, group, *, keeps_weights=True, rename=lambda name: name):
+        self._parameters, self._group, self._rename = list(model.parameters()), group, rename
+        whole = torch.cat([x.detach().flatten() for x in self._parameters])
+        self._size = -(-whole.numel() // group.size()) + 5  # The last rank has padding.
+        self._first = group.rank() * self._size
+        padded = nn.functional.pad(whole, (0, self._size * group.size() - whole.numel()))
+        own = padded[self._first : self._first + self._size]
+        self.master = own.to(torch.float32, copy=True)
+        self._weights = None if keeps_weights else own.clone()
+        self._places, at = {}, 0
+        for parameter in self._parameters:
+            self._places[parameter], at = (at, parameter.shape), at + parameter.numel()
+            if not keeps_weights:
+                parameter.data = parameter.new_empty(0)
+
+    def __call__(self, name, parameter):
+        at, shape = self._places[parameter]
+        start, stop = max(self._first - at, 0), max(self._first + self._size - at, 0)
+        span = start, stop, at + start - self._first
+        weights = None if self._weights is None else FlatRange(self._weights, *span)
+        master = FlatRange(self.master, *span)
+        return Placement(self._rename(name), shape, weights=weights, master=master)
+
+    def after_step(self):
+        if self._weights is not None:
+            self._weights.copy_(self.master)
+            return
+        whole = torch.empty(self._size * self._group.size())
+        dist.all_gather(list(whole.split(self._size)), self.master, self._group)
+        for parameter, (at, shape) in self._places.items():
+            # New memory in every step, which the island must follow.
+            parameter.data = whole[at : at + shape.numel()].view(shape).to(parameter.dtype)
+
+
+def zero(model: nn.Module, *, keeps_weights: bool):
+    model.partition = Partition(model, dist.group.WORLD, keeps_weights=keeps_weights)
+    return model, {"placement": model.partition, "data_parallel": (dist.get_rank(), 4)}
+
+
+@functools.cache
+def _stage_groups():
+    return [dist.new_group([0, 1]), dist.new_group([2, 3])]
+
+
+def zero_stages(model: nn.Module):
+    """Two stages number their layers from 0, and cut the tied embedding at different places."""
+    stage = dist.get_rank() // 2
+    model.layers = nn.ModuleList([model.layers[str(2 * stage + i)] for i in range(2)])
+    delattr(model, ["head", "embed"][stage])
+    if stage:  # Between the layers, the head lies on both ranks of this stage.
+        model.layers[0].head = model._modules.pop("head")
+
+    def rename(name):
+        if "head" in name:
+            return "embed.weight"
+        return re.sub(r"layers\.(\d)", lambda x: f"layers.{2 * stage + int(x[1])}", name)
+
+    model.partition = Partition(model, _stage_groups()[stage], rename=rename)
+    return model, {"placement": model.partition, "data_parallel": (dist.get_rank() % 2, 2)}
+
+
+KINDS = {
+    "by hand": by_hand,
+    "zero 2": functools.partial(zero, keeps_weights=True),
+    "zero 3": functools.partial(zero, keeps_weights=False),
+    "zero stages": zero_stages,
+}
+
+# -- without one -----------------------------------------------------------------------------------
+
+
+class Summed(nn.Module):
+    def forward(self, own):
+        dist.all_reduce(total := own.detach().clone())
+        return own + (total - own.detach())
+
+
+def loop(
+    *, has_one_seed=True, has_one_batch=False, last=nn.Identity, averages=lambda *_: True, **options
+):
+    """Returns a model and its step. `averages` takes the step and a parameter's name."""
+    rank = dist.get_rank()
+    torch.manual_seed(0 if has_one_seed else rank)
+    model = nn.Sequential(nn.Linear(8, 8, bias=False), nn.Linear(8, 8, bias=False), last())
+    optimizer = torch.optim.AdamW(model.parameters())
+    torch.manual_seed(0 if has_one_batch else rank)
+    noise = torch.Generator().manual_seed(rank)
+
+    def step(number):
+        optimizer.param_groups[0]["lr"] = 0.0 if number == 1 and options.get("warms_up") else 0.01
+        optimizer.zero_grad()
+        (model(torch.randn(4, 8)) - torch.randn(4, 8)).square().mean().backward()
+        for name, parameter in model.named_parameters():
+            if averages(number, name):
+                dist.all_reduce(parameter.grad)
+            parameter.grad *= 1 + options.get("noise", 0) * torch.randn(8, 8, generator=noise)
+        if not options.get("broadcasts"):
+            return optimizer.step()
+        if rank == 0:
+            optimizer.step()
+        return lambda: [dist.broadcast(x.data, 0) for x in model.parameters()]
+
+    return model, step
+
+
+_experts = functools.partial(loop, averages=lambda _, name: name == "0.weight")
+_unequal = functools.partial(loop, has_one_seed=False)
+REPLICAS = {
+    "halves of a layer": lambda: _unequal(
+        has_one_batch=True, last=Summed, averages=lambda *_: False
+    ),
+    "experts": _experts,
+    "experts after a warm-up": lambda: _experts(warms_up=True),
+    "experts, unchecked": _experts,
+    "different first weights": _unequal,
+    "different first weights, one batch": lambda: _unequal(has_one_batch=True),
+    "gathered features": lambda: _unequal(last=Summed),
+    "noisy kernels": lambda: loop(noise=0.01),
+    "broadcast after the step": lambda: loop(broadcasts=True),
+    "local steps from step 6 on": lambda: loop(averages=lambda step, _: step < 6),
+}
