@@ -141,13 +141,13 @@ class PlacedModel(Parts):
         if given.name.rpartition(".")[2] == last:
             self._prefixes[part, prefix] = given.name.rpartition(".")[0]
         if (known := self._placed.get(parameter)) is not None:
-            known.names.extend({given.name}.difference(known.names))
+            known.names[:] = dict.fromkeys([*known.names, given.name, *given.aliases])
             return
         views = {}
         for view in views_of(parameter, given):
             views[f"{VIEW_MARK}{self._num_views[given.name]}"] = view
             self._num_views[given.name] += 1
-        self._placed[parameter] = _Placed(given, [given.name], views)
+        self._placed[parameter] = _Placed(given, [given.name, *given.aliases], views)
         memories = parameter if given.weights is None else given.weights, given.master
         self.memories |= {tensor_in(x) for x in memories if x is not None}
 

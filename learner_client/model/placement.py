@@ -47,6 +47,7 @@ class Placement:
         weights: the memory of the weights, if that is not the parameter itself.
         master: the memory of this rank's master weights. A range lies within that of ``weights``,
             and is empty if other ranks have all master weights of this parameter.
+        aliases: the tensor's other names in the whole model, if no rank has it under those.
     """
 
     name: str
@@ -54,6 +55,7 @@ class Placement:
     blocks: Sequence[AnyBox] | None = None
     weights: Tensor | FlatRange | None = None
     master: Tensor | FlatRange | None = None
+    aliases: Sequence[str] = ()
 
 
 PlacementProvider = Callable[[str, nn.Parameter], Placement | None]

@@ -58,7 +58,8 @@ class Partition:
         span = start, stop, at + start - self._first
         weights = None if self._weights is None else FlatRange(self._weights, *span)
         master = FlatRange(self.master, *span)
-        return Placement(self._rename(name), shape, weights=weights, master=master)
+        aliases = ["head.weight"] if name == "embed.weight" else []
+        return Placement(self._rename(name), shape, weights=weights, master=master, aliases=aliases)
 
     def after_step(self):
         if self._weights is not None:
