@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from decoupled_diloco.errors import Reason
+from decoupled_diloco.errors import DilocoError, Reason
 
 TERM_GAP: Final = 1_000_000
 """The distance between a forced term and the highest term known here.
@@ -37,6 +37,23 @@ SPREAD: Final = 1_000
 Two promotions forced in separate partitions get the same term once in this many cases. Both leaders
 then step down when they meet.
 """
+
+UNKNOWN_STORE: Final = (
+    "this store is empty, and Redis lists only other stores for this run_id; if this is a new run, "
+    "choose another run_id"
+)
+"""The reason for waiting of a store that Redis has never seen. Peers compare it."""
+
+_FOREIGN_LEASE: Final = (
+    "a synchronizer with another key holds the leader lease of this run_id in Redis; if that is "
+    "another run, choose another run_id, and otherwise give all synchronizers the same key file"
+)
+_NO_KNOWN_STORE: Final = (
+    "Redis knows this run_id from other stores, and those of all synchronizers are empty; choose "
+    "another run_id for a new run, or start with the stores of that run"
+)
+_TIMEOUTS_TO_REFUSAL: Final = 3
+"""A lease that a dead process left has expired by then, and a live standby has taken it."""
 
 _POLLS_PER_TIMEOUT: Final = 4
 _JUST_AFTER_S: Final = 0.02
@@ -108,10 +125,12 @@ class Peer:
     Attributes:
         position: (term, global step) of the newest record in its store; (0, 0) for none.
         leads: its claim, if it leads.
+        is_unknown: whether it waits because of `UNKNOWN_STORE`.
     """
 
     position: tuple[int, int]
     leads: Holder | None = None
+    is_unknown: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
@@ -282,6 +301,7 @@ class LeaseCore:
         why_waiting: human-readable reason why we do not lead or do not serve our term yet.
         is_alone: whether only our store was in sync when our term was granted.
         promotion: the state of a forced promotion.
+        refusal: why this process must end, because another run has used its ``run_id``.
         store_id, leader_id, timeout_s: as above.
     """
 
@@ -313,6 +333,8 @@ class LeaseCore:
         self._has_polled = self.is_alone = self._is_asking_peers = False
         self._asking_since: float | None = None
         self.promotion = ForcedPromotion(forced_term)
+        self.refusal: DilocoError | None = None
+        self._excluded_since: dict[Reason, float] = {}
 
     # -- queries ---------------------------------------------------------------------------------
 
@@ -372,10 +394,27 @@ class LeaseCore:
         # A leader may be waiting for our acknowledgement, and only a peer can name it now.
         return self._ask_peers() if self.replica.leader_seen_at is None else []
 
+    def on_foreign_lease(self, now: float) -> list[Effect]:
+        """Handles an answer whose lease is not signed with our key. It counts as no answer."""
+        effects = self.on_no_answer(now)
+        if self.role is Role.FOLLOWING and not self.promotion.term:
+            self.why_waiting = _FOREIGN_LEASE
+            if not self.highest.term:  # A synchronizer that has met its own leader outwaits it.
+                self._refuse_in_time(Reason.RUN_MISMATCH, _FOREIGN_LEASE, now)
+        return effects
+
+    def _refuse_in_time(self, reason: Reason, message: str, now: float) -> None:
+        """Gives up once a reason that keeps this process from leading has lasted."""
+        since = self._excluded_since.setdefault(reason, now)
+        if now >= since + _TIMEOUTS_TO_REFUSAL * self.timeout_s:
+            self.refusal = DilocoError(reason, message)
+
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""
         self._schedule_poll(now)
         self._stored_term = reading.term
+        if reading.holder is not None or reading.in_sync is None:
+            self._excluded_since.clear()
         if self.role is Role.LEADING:
             return self._on_renewed(reading)
         if (resumed := self._resume(reading.term, now)) is not None:
@@ -546,6 +585,8 @@ class LeaseCore:
             why = f"term {self._used_term()} began by a forced promotion unknown to Redis"
             self.why_waiting = f"{why}; waiting for its leader or another forced promotion"
             return self._ask_peers()
+        if self.store_id not in reading.in_sync and self.replica.position == (0, 0):
+            return self._wait_as_unknown(now)
         if self.store_id not in reading.in_sync:
             names = ", ".join(sorted(reading.in_sync)) or "none"
             self.why_waiting = f"this store is missing published rounds; in sync: {names}"
@@ -557,6 +598,15 @@ class LeaseCore:
         return (
             self._acquire_after_power_cut(now) if self.needs_peers(reading) else self._acquire(now)
         )
+
+    def _wait_as_unknown(self, now: float) -> list[Effect]:
+        """Waits for a leader that fills our empty store, unless no peer can become one."""
+        self.why_waiting = UNKNOWN_STORE
+        num_unknown, self._peers = sum(peer.is_unknown for peer in self._peers or ()), None
+        # The verdict outlasts the peers' answers, because they end for the same reason.
+        if Reason.STORE_LOST in self._excluded_since or num_unknown >= max(self._num_peers, 1):
+            self._refuse_in_time(Reason.STORE_LOST, _NO_KNOWN_STORE, now)
+        return self._ask_peers()
 
     def _acquire_after_power_cut(self, now: float) -> list[Effect]:
         """Acquires the lease only once every peer has shown that it has no more rounds."""

@@ -76,6 +76,7 @@ def signed_status(
         role=status.role,
         record_term=status.record_term,
         global_step=status.global_step,
+        waits=[wait for wait in status.waits if wait.subject == "leadership"],
         proof=sign(key, _STATUS, *_status_fields(status, nonce)),
     )
 

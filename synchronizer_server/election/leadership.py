@@ -146,8 +146,14 @@ class Leadership:
                 task.cancel()
 
     async def until(self, role: Role) -> None:
-        """Waits until this process has that role."""
+        """Waits until this process has that role.
+
+        Raises:
+            DilocoError: RUN_MISMATCH or STORE_LOST if another run has used the ``run_id``.
+        """
         while self.core.role is not role:
+            if self.core.refusal is not None:
+                raise self.core.refusal
             await self._changed.wait()
 
     def lease_seconds(self) -> float:
@@ -416,7 +422,7 @@ class Leadership:
         seen = self._seen(view, asked_at)
         self._on_holder_seen(None if seen is None else seen.holder)
         if seen is None:
-            self._do(self.core.on_no_answer(self._clock()))
+            self._do(self.core.on_foreign_lease(self._clock()))
             return
         self._do(self.core.on_lease_read(seen, self._clock()))
         if self.core.role is Role.LEADING:

@@ -16,7 +16,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
-from synchronizer_server.core.election import Holder, Peer
+from synchronizer_server.core.election import UNKNOWN_STORE, Holder, Peer
 from synchronizer_server.election.authentication import new_nonce, proves_status
 
 logger = logging.getLogger(__name__)
@@ -75,7 +75,9 @@ class PeerClient:
             # that term must not be reused.
             if self._on_claim(claim, address if is_leading else "") and is_leading:
                 leads = Holder(term=claim.term, leader_id=claim.leader_id, address=address)
-            peers.append(Peer(position=(status.record_term, status.global_step), leads=leads))
+            position = status.record_term, status.global_step
+            is_unknown = any(wait.detail == UNKNOWN_STORE for wait in status.waits)
+            peers.append(Peer(position=position, leads=leads, is_unknown=is_unknown))
         return peers
 
     async def _status(self, address: str) -> admin_pb2.GetStatusResponse | None:

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from decoupled_diloco.errors import Reason
 from synchronizer_server.core.election import (
     AcquireLease,
     AskPeers,
@@ -72,10 +73,44 @@ def test_term_begun_in_an_empty_store_is_never_requested_again():
 
 def test_store_missing_rounds_never_acquires():
     core = make()
+    core.replica.position = (3, 20)
     for at in range(100):
         assert core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at)) == []
     assert "is missing published rounds" in core.why_waiting
     assert core.role is Role.FOLLOWING
+
+
+@pytest.mark.parametrize("has_met_its_leader", [False, True])
+def test_a_lasting_lease_with_another_key_ends_only_a_newcomer(has_met_its_leader):
+    core = make()
+    if has_met_its_leader:
+        core.on_claim(Holder(term=1, leader_id=OTHER))
+    core.on_foreign_lease(0.0)
+    core.on_foreign_lease(2 * TIMEOUT_S)
+    assert core.refusal is None, "the lease of a dead process may still expire"
+    assert mentions(core.why_waiting, "another key", "run_id")
+    core.on_foreign_lease(3 * TIMEOUT_S)
+    assert (core.refusal is None) == has_met_its_leader
+    assert has_met_its_leader or core.refusal.reason is Reason.RUN_MISMATCH
+
+
+@pytest.mark.parametrize(
+    ("peers", "ends"),
+    [
+        ([Peer(position=(0, 0), is_unknown=True)], True),
+        ([Peer(position=(0, 0))], False),
+        ([], False),
+    ],
+    ids=["empty too", "still loading", "down"],
+)
+def test_an_empty_store_of_a_known_run_ends_only_if_no_peer_can_lead(peers, ends):
+    core = make()
+    for at in range(100):
+        effects = core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at))
+        assert effects == [AskPeers()]
+        core.on_peers(peers if at < 3 else [], float(at))
+    assert mentions(core.why_waiting, "empty", "run_id")
+    assert (core.refusal and core.refusal.reason) == (Reason.STORE_LOST if ends else None)
 
 
 def test_lease_holder_is_followed():
