@@ -24,6 +24,8 @@ class DataLedger:
         twice: samples merged twice.
         skipped: samples that were leased and are neither merged nor open.
         unlisted: samples merged in rounds whose line was lost with its process.
+        set_aside: (epoch, start, stop) of the samples that were given up because scripts fail on
+            them. They do not count as merged.
     """
 
     passes: float | None
@@ -34,6 +36,7 @@ class DataLedger:
     twice: int
     skipped: int
     unlisted: int
+    set_aside: tuple[tuple[int, int, int], ...] = ()
 
 
 def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
@@ -43,16 +46,24 @@ def compute_ledger(rounds: Iterable[RoundData | None]) -> DataLedger | None:
         return None
     last = lines[-1]
     listed = [entry for line in lines for entry in line.ranges]
+    set_aside = tuple(entry for line in lines for entry in line.set_aside)
+    merged = last.merged - count_samples(set_aside)
     return DataLedger(
         passes=last.issued / last.length if last.length else None,
         leased=last.issued,
-        merged=last.merged,
+        merged=merged,
         open=last.leased + last.free,
         returned=last.returned,
         twice=_count_twice(listed),
         skipped=max(x.unaccounted for x in lines),
-        unlisted=last.merged - sum(stop - start for _, start, stop in listed),
+        unlisted=merged - count_samples(listed),
+        set_aside=set_aside,
     )
+
+
+def count_samples(ranges: Iterable[tuple[int, int, int]]) -> int:
+    """Returns the number of samples in ranges of (epoch, start, stop)."""
+    return sum(stop - start for _, start, stop in ranges)
 
 
 def _count_twice(ranges: Sequence[tuple[int, int, int]]) -> int:

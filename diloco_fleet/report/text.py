@@ -12,7 +12,7 @@ from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
-from diloco_fleet.report.data_ledger import DataLedger
+from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.markdown import code_span, escaped
 from diloco_fleet.run_files import RunFiles
@@ -161,9 +161,11 @@ def _ledger(data: DataLedger) -> str:
         if data.unlisted
         else ""
     )
+    aside = f"{count_samples(data.set_aside):,} set aside, " if data.set_aside else ""
     return (
-        f"{data.leased:,} samples leased{passes}: {data.merged:,} merged{lost}, {data.open:,} "
-        f"open; {data.twice:,} merged twice, {data.skipped:,} skipped; {data.returned:,} given back"
+        f"{data.leased:,} samples leased{passes}: {data.merged:,} merged{lost}, {aside}"
+        f"{data.open:,} open; {data.twice:,} merged twice, {data.skipped:,} skipped; "
+        f"{data.returned:,} given back"
     )
 
 

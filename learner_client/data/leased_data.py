@@ -20,7 +20,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -86,6 +86,8 @@ class LeasedData:
     Attributes:
         on_want: called when another lease is needed.
         on_hand_out: called with the (epoch, position) pairs that are handed out, in order.
+        has_failed: returns True if the script has raised an exception of its own.
+        num_steps: the inner steps of this process.
     """
 
     def __init__(
@@ -101,6 +103,8 @@ class LeasedData:
         self._on_wait = on_wait
         self.on_want: Callable[[], None] = lambda: None
         self.on_hand_out: Callable[[list[Index]], None] = lambda _: None
+        self.has_failed: Callable[[], bool] = lambda: False
+        self.num_steps = 0
         self._length = 0
         self._most_samples = 0
         self._is_leased = False
@@ -270,6 +274,7 @@ class LeasedData:
         """
         with self._lock:
             is_lost = self._count(num_samples)
+            self.num_steps += 1
             while self._held and self._is_done(self._held[0]) and len(self._held) > 1:
                 self._used.append(self._held.popleft().lease)
             return self._progress(is_lost)
@@ -347,6 +352,13 @@ class LeasedData:
         """The leases that may still have unmerged samples, in order."""
         with self._lock:
             return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
+
+    def failed_on(self) -> list[Lease]:
+        """Returns the samples that the script was given and did not train on, if it has failed."""
+        with self._lock:
+            given = [x for x in self._held if not x.is_lost and x.trained_to < x.handed_to]
+            parts = [replace(x.lease, start=x.trained_to, stop=x.handed_to) for x in given]
+        return parts if parts and self.has_failed() else []
 
     def offer(self, lease: Lease) -> None:
         """Adds a lease from the synchronizer.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 
 from decoupled_diloco.errors import Reason, UsageError
@@ -22,6 +23,9 @@ class IslandData:
     def __init__(self, ranks: Ranks, batches: Batches, leased: Callable[[], LeasedData]) -> None:
         self._ranks, self._batches = ranks, batches
         self._leased = leased
+        # Rank 0 may be inside a collective when another rank fails, and reads these as it leaves.
+        self._failures = ranks.new_star()
+        self._has_failed = False
 
     def batch(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
         """Returns this rank's next ``num_samples`` samples, or None on all ranks after the run.
@@ -32,9 +36,7 @@ class IslandData:
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
-        samples = self._ranks.on_root(
-            lambda: self._leased().batch(sum(sizes), shuffle_seed=shuffle_seed), may_wait=True
-        )
+        samples = self._ranks.on_root(lambda: self._take(sum(sizes), shuffle_seed), may_wait=True)
         if samples is None:
             return None
         own = next(i for i, batch in enumerate(self._batches) if self._ranks.rank in batch)
@@ -45,3 +47,14 @@ class IslandData:
         """Yields (epoch, index) until the run ends. Each sample costs one collective call."""
         while (samples := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
             yield from samples
+
+    def note_failure(self) -> None:
+        """Records that this rank's script has raised. It is no collective, and does not wait."""
+        self._has_failed = True
+        with contextlib.suppress(OSError):
+            self._failures.send(True)
+
+    def _take(self, num_samples: int, shuffle_seed: int | None) -> list[Index] | None:
+        leased = self._leased()
+        leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
+        return leased.batch(num_samples, shuffle_seed=shuffle_seed)

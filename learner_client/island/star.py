@@ -80,6 +80,17 @@ class Star:
                 for key, _ in selector.select():
                     yield key.data, self.receive(key.data)
 
+    def has_unread(self) -> bool:
+        """Whether a value has arrived from any rank, even one that has died since. Never waits."""
+        with selectors.DefaultSelector() as selector:
+            for each in self._sockets.values():
+                selector.register(each, selectors.EVENT_READ, each)
+            for key, _ in selector.select(0):
+                with contextlib.suppress(OSError):
+                    if key.data.recv(1, socket.MSG_PEEK):
+                        return True
+        return False
+
     def disconnect(self) -> None:
         """Fails the waits at both ends of all connections. Any thread may call it."""
         for each in self._sockets.values():

@@ -14,6 +14,7 @@ from enum import Enum, auto
 from typing import Final
 
 from decoupled_diloco.errors import EXIT_RETRY, EXIT_TERMINATED, DilocoError, Reason
+from learner_client.core.failures import LOST_PEER
 
 _TAIL_LINES: Final = 25
 _TORCHRUN_SUMMARY: Final = re.compile(
@@ -30,11 +31,6 @@ _RANK_ERROR: Final = re.compile(
 """A rank's uncaught exception, or the line with which NCCL's watchdog aborts it."""
 _RANK_EXIT: Final = re.compile(r"rank +: (\d+) \(local_rank.*\n +exitcode +: (-?\d+) \(pid: (\d+)")
 _ENDED_BY_TORCHRUN: Final = re.compile(r"Sending process (\d+) closing signal")
-_LOST_PEER: Final = re.compile(
-    r"Dist(Network|Store)Error|Rendezvous(Connection|Timeout)Error"
-    r"|ncclRemoteError|remote process exited|Watchdog caught collective operation timeout"
-    r"|(?i:gloo).*(by peer|Read error|Broken pipe|Socket.* closed|Timed out|connectFullMesh)"
-)
 _NUM_MACHINES: Final = re.compile(r"--(?:nnodes|num[-_]machines|num[-_]nodes)[= ](\S+)")
 
 
@@ -113,4 +109,4 @@ def tail_of(output: str) -> list[str]:
 def _is_consequence(error: str) -> bool:
     """Whether an error only says that another process is gone."""
     ours = library_error_in(error)
-    return ours.exit_code == EXIT_RETRY if ours else _LOST_PEER.search(error) is not None
+    return ours.exit_code == EXIT_RETRY if ours else LOST_PEER.search(error) is not None

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
@@ -455,11 +456,14 @@ class Worker:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
         grant, state = self._exchange.grant, self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
+            data = self._exchange.data
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
+                failed_on=[synchronizer_pb2.DataLease(**asdict(x)) for x in data.failed_on()],
+                failed_after_steps=data.num_steps,
             )
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):

@@ -13,6 +13,8 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.data.records import SetAside
+from synchronizer_server.core.data.suspects import FAILURES_TO_SET_ASIDE
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.fragments.merger import Merged
@@ -200,6 +202,14 @@ class RoundWork:
             **_data(summary),
             **({"rolled_back": summary.rolled_back} if summary.rolled_back else {}),
         )
+        for bad in (x for x in summary.merged_data if isinstance(x, SetAside)):
+            self._deps.warnings.warn(
+                Reason.DATA_SET_ASIDE,
+                "data",
+                f"positions {bad.start} to {bad.stop - 1} of epoch {bad.epoch} are not trained on, "
+                f"because scripts raised an exception on them {FAILURES_TO_SET_ASIDE} times. The "
+                "learners' logs have the error. Repair the record, or skip it in the script",
+            )
 
     def _loss(self, summary: fx.RoundSummary) -> float | None:
         """Returns the median of the contributors' latest losses, or None without any.
@@ -243,5 +253,8 @@ def _data(summary: fx.RoundSummary) -> dict[str, object]:
     """Returns a journal entry's fields for leased data: the totals and the newly merged ranges."""
     if summary.data_totals is None:
         return {}
-    ranges = [(x.epoch, x.start, x.stop) for x in summary.merged_data]
-    return {"data": {**dataclasses.asdict(summary.data_totals), "ranges": ranges}}
+    fields = {**dataclasses.asdict(summary.data_totals), "ranges": []}
+    for x in summary.merged_data:
+        name = "set_aside" if isinstance(x, SetAside) else "ranges"
+        fields.setdefault(name, []).append((x.epoch, x.start, x.stop))
+    return {"data": fields}

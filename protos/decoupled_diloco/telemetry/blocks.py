@@ -151,9 +151,12 @@ class RoundBlock:
         if self.data is None or later.data is None:
             self.data = self.data or later.data
         else:
-            ranges = _joined(self.data.ranges + later.data.ranges)
-            unaccounted = max(self.data.unaccounted, later.data.unaccounted)
-            self.data = replace(later.data, ranges=ranges, unaccounted_before=unaccounted)
+            self.data = replace(
+                later.data,
+                ranges=_joined(self.data.ranges + later.data.ranges),
+                set_aside=_joined(self.data.set_aside + later.data.set_aside),
+                unaccounted_before=max(self.data.unaccounted, later.data.unaccounted),
+            )
         return True
 
     def until(self, global_step: int) -> Self:

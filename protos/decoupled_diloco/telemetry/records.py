@@ -75,12 +75,13 @@ class RoundData:
     Attributes:
         length: samples of one pass; 0 for data without an end.
         issued: samples that were ever leased, each once per pass.
-        merged: of these, samples merged into every fragment.
+        merged: of these, samples merged into every fragment, skipped by a restore or set aside.
         leased: of these, samples on lease and not merged.
         free: of these, samples that wait for a new holder.
         returned: samples that were ever given back.
         ranges: (epoch, start, stop) of the samples that this round finished merging.
         unaccounted_before: in a summary of several rounds, the most `unaccounted` of the others.
+        set_aside: like ``ranges``, for the samples that were given up because scripts fail on them.
     """
 
     length: int
@@ -91,6 +92,7 @@ class RoundData:
     returned: int
     ranges: tuple[tuple[int, int, int], ...]
     unaccounted_before: int = 0
+    set_aside: tuple[tuple[int, int, int], ...] = ()
 
     @property
     def unaccounted(self) -> int:
@@ -234,8 +236,13 @@ def read_round_data(values: Mapping[str, Any]) -> RoundData:
             for name in ("length", "issued", "merged", "leased", "free", "returned")
         },
         unaccounted_before=int(values.get("unaccounted_before", 0)),
-        ranges=tuple((int(e), int(start), int(stop)) for e, start, stop in values["ranges"]),
+        ranges=_read_ranges(values["ranges"]),
+        set_aside=_read_ranges(values.get("set_aside", ())),
     )
+
+
+def _read_ranges(rows: Iterable[Any]) -> tuple[tuple[int, int, int], ...]:
+    return tuple((int(epoch), int(start), int(stop)) for epoch, start, stop in rows)
 
 
 def _evaluation(values: dict[str, Any]) -> Evaluation:

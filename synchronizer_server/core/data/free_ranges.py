@@ -38,18 +38,25 @@ class FreeRanges:
         """The returned ranges in order, with adjacent ones joined."""
         return tuple(self._returned)
 
-    def take(self, most: int) -> DataRange:
-        """Hands out the next range, of at least one and at most ``most`` positions."""
-        if self._returned:
-            first = self._returned.pop(0)
-            stop = min(first.start + most, first.stop)
-            if stop < first.stop:
-                self._returned.insert(0, DataRange(first.epoch, stop, first.stop))
-            return DataRange(first.epoch, first.start, stop)
+    def take(self, most: int, withheld: Sequence[DataRange] = ()) -> DataRange:
+        """Hands out the next range, of at least one and at most ``most`` positions.
+
+        It leaves out the returned ranges in ``withheld``, which are sorted and disjoint.
+        """
+        for returned in self._returned:
+            begin, end = overlapping(withheld, returned)
+            if parts := returned.without(withheld[begin:end]):
+                return self.take_from(parts[0], most)
         start = self._position
         stop = min(start + most, self._length) if self._length else start + most
         taken = DataRange(self._epoch, start, stop)
         self._go_to(self._epoch, stop)
+        return taken
+
+    def take_from(self, free: DataRange, most: int) -> DataRange:
+        """Hands out the first ``most`` positions of a free range."""
+        taken = DataRange(free.epoch, free.start, min(free.start + most, free.stop))
+        self.carve(taken)
         return taken
 
     def _go_to(self, epoch: int, position: int) -> None:

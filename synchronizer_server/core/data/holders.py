@@ -38,8 +38,9 @@ class Holder:
             leases that it claimed at Join count as trained.
         marks: (local step, lease in use, position in it) as reported, in order.
         contributed: highest local step of a committed contribution, by fragment.
-        requests: the newest requests and what they got.
-    the newest request ids and the leases granted for them.
+        requests: the newest request ids and the leases granted for them.
+        has_merged: whether any of its data was merged since its last lease.
+        num_good_leases: its leases that followed such a merge, since its last trial of a suspect.
     """
 
     incarnation: Incarnation
@@ -48,6 +49,8 @@ class Holder:
     marks: list[tuple[int, int, int]] = field(default_factory=list)
     contributed: dict[int, int] = field(default_factory=dict)
     requests: OrderedDict[str, DataLease] = field(default_factory=OrderedDict)
+    has_merged: bool = False
+    num_good_leases: int = 0
 
     @property
     def num_untrained(self) -> int:
@@ -92,7 +95,7 @@ class Holder:
             merged_to = merged_to if in_use else where.stop
             if merged_to > open_lease.merged_to:
                 merged.append(DataRange(where.epoch, open_lease.merged_to, merged_to))
-                open_lease.merged_to = merged_to
+                open_lease.merged_to, self.has_merged = merged_to, True
             if merged_to == where.stop:
                 del self.leases[open_lease.lease.lease_id]
         return merged

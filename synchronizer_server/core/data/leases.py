@@ -3,7 +3,7 @@
 Each epoch is handed out once, in ranges. A range counts as merged up to the position that its
 holder has contributed to every fragment. When a holder dies, the remainder is returned and leased
 again. No sample is skipped or fully merged twice; at most a dead learner's unmerged remainder is
-trained again.
+trained again. The exception is samples on which scripts keep raising; see `suspects`.
 
 Merged positions advance only with committed rounds, so they agree with the round records. After a
 restart, holders claim the leases granted since the last record. No new lease is granted during this
@@ -28,8 +28,10 @@ from synchronizer_server.core.data.records import (
     DataRecord,
     DataTotals,
     LeaseRecord,
+    SetAside,
 )
 from synchronizer_server.core.data.returning import Returning
+from synchronizer_server.core.data.suspects import Suspects
 from synchronizer_server.core.records import ContributionRecord
 
 MAX_UNTRAINED_LEASES: Final = 512
@@ -79,6 +81,7 @@ class DataLeases:
         self._num_returned = record.num_returned
         self._lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
+        self._suspects = Suspects()
         self._holders: dict[str, Holder] = {}
         for lease in sorted(leases, key=lambda x: x.lease_id):
             holder = self._holders.setdefault(
@@ -106,10 +109,20 @@ class DataLeases:
             return None
         above = num_open - _USUAL_LEASES
         length = self._lease_length << (above // _DOUBLED_EVERY + 1 if above >= 0 else 0)
-        lease = DataLease(lease_id=self._next_lease_id, where=self._free.take(length))
+        lease = DataLease(lease_id=self._next_lease_id, where=self._next_range(holder, length))
         self._open(holder, lease)
         holder.answered(request_id, lease)
         return lease
+
+    def _next_range(self, holder: Holder, length: int) -> DataRange:
+        """Takes a suspect that the holder may try, or else the next range without any."""
+        holder.num_good_leases += holder.has_merged
+        holder.has_merged = False
+        for suspect in self._suspects.due(holder.num_good_leases):
+            if free := self._free.common(suspect):
+                holder.num_good_leases = 0
+                return self._free.take_from(free[0], length)
+        return self._free.take(length, self._suspects.ranges)
 
     def is_full(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether an incarnation has reached `MAX_OPEN_LEASES`."""
@@ -145,13 +158,27 @@ class DataLeases:
         if holder is not None and holder.incarnation == incarnation:
             holder.mark(local_step, lease_id, position)
 
+    def failed(
+        self, learner_id: str, incarnation: Incarnation, ranges: Sequence[DataRange], num_steps: int
+    ) -> None:
+        """Records that a holder's script raised on some samples. Only those that it holds count."""
+        holder = self._holders.get(learner_id)
+        if holder is None or holder.incarnation != incarnation:
+            return
+        held = sorted(x.rest for x in holder.leases.values())
+        for given in ranges:
+            first, last = overlapping(held, given)
+            for failed in filter(None, map(given.common, held[first:last])):
+                self._suspects.add_failure(failed, num_steps)
+
     def committed(
         self, contributions: Iterable[ContributionRecord], fragment: int, num_fragments: int
     ) -> tuple[DataRange, ...]:
         """Records the contributions of a round that is being committed.
 
         Returns:
-            The ranges that are merged into every fragment from now on.
+            The ranges that are merged into every fragment from now on, and those that are
+            `SetAside` with this round.
         """
         for item in contributions:
             holder = self._holders.get(item.learner_id)
@@ -162,6 +189,11 @@ class DataLeases:
         for _, holder in sorted(self._holders.items()):
             if len(holder.contributed) == num_fragments and holder.leases:
                 merged += holder.roll()
+        for bad in (x for suspect in self._suspects.bad for x in self._free.common(suspect)):
+            self._free.carve(bad)
+            merged.append(SetAside(bad.epoch, bad.start, bad.stop))
+        for done in merged:
+            self._suspects.clear(done)
         self._num_merged += sum(x.num_samples for x in merged)
         return tuple(merged)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -35,6 +35,20 @@ class DataRange:
         if self.epoch != other.epoch or start >= stop:
             return None
         return DataRange(self.epoch, start, stop)
+
+    def without(self, others: Iterable[DataRange]) -> list[DataRange]:
+        """Returns the parts that lie outside some ranges, which are sorted and disjoint."""
+        parts, start = [], self.start
+        for gap in filter(None, map(self.common, others)):
+            parts.append(DataRange(self.epoch, start, gap.start))
+            start = gap.stop
+        parts.append(DataRange(self.epoch, start, self.stop))
+        return [x for x in parts if x.num_samples > 0]
+
+
+@dataclass(frozen=True, slots=True)
+class SetAside(DataRange):
+    """A range that counts as merged without having been trained on, because scripts fail on it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +112,7 @@ class DataRecord:
         epoch: epoch of the first sample that was never leased.
         position: its position.
         next_lease_id: id of the next lease.
-        num_merged: samples merged into every fragment or skipped by a restore, over all epochs.
+        num_merged: samples merged into every fragment, skipped by a restore or set aside.
         num_returned: samples that were reclaimed, over all epochs.
         returned: reclaimed ranges that wait for a new holder, in order.
         lost: incarnations whose leases were taken back, by learner id.

@@ -71,4 +71,6 @@ def test_the_report_shows_it_and_a_run_with_shards_has_none():
     text = figures(data={**totals, "ranges": [[0, 0, 4]]})
     assert "15 samples leased (1.50 passes): 4 merged, 11 open; 0 merged twice, 0 skipped" in text
     assert "2 given back" in text
+    text = figures(data={**totals, "ranges": [[0, 0, 3]], "set_aside": [[0, 3, 4]]})
+    assert "3 merged, 1 set aside, 11 open; 0 merged twice, 0 skipped" in text
     assert "samples leased" not in figures()
