@@ -157,6 +157,11 @@ def _run_process(
     help="TERM.STEP, STEP or latest.",
 )
 @click.option(
+    "--branch-from",
+    metavar="PATH|URL",
+    help="Begin a new run in an empty store, from the snapshots of another, which are only read.",
+)
+@click.option(
     "--skip-data",
     metavar="discarded|SAMPLES",
     help="With data leases, skip the data of the discarded rounds, or this many samples.",
@@ -172,18 +177,27 @@ def restore(
     run_id: str,
     snapshots: str | None,
     snapshot: str,
+    branch_from: str | None,
     skip_data: str | None,
     once: bool,
 ) -> int:
     """Restores a snapshot. The synchronizer resumes from it at its next start."""
     from decoupled_diloco.storage.snapshots import SnapshotName
+    from synchronizer_server.node.branch import branch_stores
     from synchronizer_server.node.restore import restore_store, was_restored
 
     location = path_or_url(snapshots) if snapshots else None
     if once and was_restored(store, location, SnapshotName.parse(snapshot)):
         click.echo(f"the run was already restored from snapshot {snapshot}; nothing is changed")
         return EXIT_OK
-    click.echo(restore_store(store, run_id, location, snapshot, skip_data).describe())
+    if branch_from:
+        source = path_or_url(branch_from)
+        result = branch_stores(
+            [store], run_id, location, source=source, choice=snapshot, skip_data=skip_data
+        )
+    else:
+        result = restore_store(store, run_id, location, snapshot, skip_data)
+    click.echo(result.describe())
     return EXIT_OK
 
 

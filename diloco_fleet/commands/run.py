@@ -22,6 +22,7 @@ from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.endings import LOOP_ADVICE, describe_early_end, is_early
+from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import refuse_on_resume
@@ -30,7 +31,13 @@ from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import Restart, RestartPolicy
-from diloco_fleet.local.restore import resume_from
+from diloco_fleet.local.restore import (
+    branch_from,
+    resolve_branch,
+    resume_from,
+    snapshots_in,
+    without_foreign_snapshots,
+)
 from diloco_fleet.local.settings import (
     SECTIONS,
     Resolved,
@@ -119,6 +126,15 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     "--name and --snapshots if the run directory is lost",
 )
 @click.option(
+    "--branch-from",
+    "parent",
+    cls=GroupedOption,
+    group=Group.SAVING,
+    metavar="RUN_DIR|PATH|URL",
+    help="begin at --snapshot, or the latest, of another run, which is only read; a run directory "
+    "also gives the settings that are not given again",
+)
+@click.option(
     "--skip-data",
     cls=GroupedOption,
     group=Group.SAVING,
@@ -142,6 +158,7 @@ def command(
     run_dir: Path | None,
     resume: bool,
     snapshot: str | None,
+    parent: str | None,
     skip_data: str | None,
     log_format: str,
     **flags: object,
@@ -158,18 +175,22 @@ def command(
     Flags override DILOCO_* environment variables, which override the --config file. With
     --resume, a setting that is not given keeps its value.
     """
+    source = path_or_url(parent) if parent else None
+    if source is not None:
+        if resume:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, "--branch-from begins a new run; resume a branch without it"
+            )
+        snapshot = snapshot or "latest"
     if skip_data is not None and snapshot is None:
         raise UsageError(
             Reason.CONFIG_CONFLICT, "--skip-data applies to a restore; also give --snapshot"
         )
-    prepare = _resume if resume else _begin
-    with prepare(config, run_dir, flags) as (files, given):
-        if snapshot is not None and not resume and given.fleet.value.snapshots is None:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                "--snapshot requires --resume; if the run directory is lost, give the run's --name "
-                "and --snapshots instead",
-            )
+    prepared = _resume(config, run_dir, flags) if resume else _begin(config, run_dir, flags, source)
+    with prepared as (files, settings):
+        given = settings
+        if snapshot is not None and not resume and source is None:
+            given, source = _source_of_new_run(settings)
         total, is_shipped = given.run.value.total_global_steps, not given.command
         if resume and snapshot is None and has_ended(files, total, needs_model=is_shipped):
             return _nothing_to_resume(files)
@@ -179,29 +200,54 @@ def command(
             check_stores(files, resolved)
         plan = make_plan(resolved, files, os.environ, log_format=log_format)
         if snapshot is not None:  # First, so that a refused restore leaves the settings alone.
-            _restore(files, resolved, snapshot, skip_data)
+            _restore(files, resolved, snapshot, skip_data, source)
         write_run(files, resolved)
         if plan.redis is not None:
             write_standby(files, plan.redis)
     return _run(files, resolved, plan)
 
 
-def _restore(files: RunFiles, resolved: Resolved, snapshot: str, skip_data: str | None) -> None:
-    """Restores a snapshot into the store of every synchronizer, which may be lost."""
+def _source_of_new_run(given: Resolved) -> tuple[Resolved, Path | Url | None]:
+    """Handles ``--snapshot`` in a new directory, which begins a branch if the name is new too."""
+    if given.fleet.value.snapshots is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "--snapshot requires --resume or --branch-from; if the run directory is lost, give the "
+            "run's --name and --snapshots instead",
+        )
+    return without_foreign_snapshots(given)
+
+
+def _restore(
+    files: RunFiles,
+    resolved: Resolved,
+    snapshot: str,
+    skip_data: str | None,
+    parent: Path | Url | None,
+) -> None:
+    """Restores a snapshot, of the run or its parent, into the store of every synchronizer."""
     fleet, run_id = resolved.fleet.value, resolved.run.value.run_id
     with storage_errors(files.root, "writing"):
         for index in range(2 if fleet.standby else 1):
             files.store_of(index).mkdir(exist_ok=True)
+    if parent is not None:
+        source = snapshots_in(parent)
+        click.echo(branch_from(files, resolved, source, snapshot, skip_data=skip_data))
+        return
     resume_from(files, run_id, snapshot, click.echo, snapshots=fleet.snapshots, skip_data=skip_data)
 
 
 @contextmanager
 def _begin(
-    config: Path | None, run_dir: Path | None, flags: dict[str, object]
+    config: Path | None, run_dir: Path | None, flags: dict[str, object], parent: Path | Url | None
 ) -> Iterator[tuple[RunFiles, Resolved]]:
     """Resolves the settings and creates the run directory; undone if the body fails."""
     run_id = new_run_id(datetime.now(), random.Random())
-    resolved = resolve(flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True)
+    if isinstance(parent, Path) and RunFiles(parent).config.is_file():
+        _keep_command(RunFiles(parent), flags)
+        resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
+    else:
+        resolved = resolve(flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True)
     with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
         yield files, resolved
 
@@ -219,6 +265,12 @@ def _resume(
     refuse_on_resume(flags)
     files = existing_run(run_dir or RUNS_FOLDER / str(name))
     refuse_running(files)
+    _keep_command(files, flags)
+    yield files, resolve_resumed(flags, os.environ, config, files.config)
+
+
+def _keep_command(files: RunFiles, flags: dict[str, object]) -> None:
+    """Adds an existing run's command to the flags, unless they have one."""
     stored = stored_fleet(files.config)
     typed = cast("tuple[str, ...]", flags["command"])
     if stored.command:
@@ -227,10 +279,9 @@ def _resume(
     elif typed:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"{files.root} is a run of the shipped trainer; resume it without a command, or begin "
-            "a new run",
+            f"{files.root} is a run of the shipped trainer; continue it without a command, or "
+            "begin a new run",
         )
-    yield files, resolve_resumed(flags, os.environ, config, files.config)
 
 
 def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:

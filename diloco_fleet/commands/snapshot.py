@@ -19,7 +19,7 @@ from diloco_fleet.admin.operator_client import (
     fleet_options,
     open_operator,
 )
-from diloco_fleet.local.restore import list_snapshots
+from diloco_fleet.local.restore import list_snapshots, snapshots_in
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 
@@ -42,10 +42,7 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
     complete snapshots in a run directory, or in the folder of snapshots at PATH or URL.
     """
     if len(what) == 2 and what[0] == "list":
-        location = path_or_url(what[1])
-        if isinstance(location, Path) and RunFiles(location).config.exists():
-            location = _snapshots_of(RunFiles(location))
-        click.echo("\n".join(list_snapshots(location)))
+        click.echo("\n".join(list_snapshots(snapshots_in(path_or_url(what[1])))))
         return
     if what == ("list",):
         run_dir = fleet["run_dir"]

@@ -1,16 +1,26 @@
-"""Restores a snapshot of a local fleet. Its learners find their checkpoints themselves."""
+"""Restores or branches from a snapshot. The learners find their checkpoints themselves."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import dataclasses
+import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
+from diloco_fleet.local.corpus_options import READING
+from diloco_fleet.local.settings import Resolved, resolve, stored_fleet
 from diloco_fleet.run_files import RunFiles
+
+_NOT_INHERITED: Final = frozenset(
+    {"run_id", "snapshots", "checkpoints", "port", "corpus_hash", "num_shards"}
+)
+"""The settings that name a run or its places, and those that follow from its data and its size."""
 
 
 def resume_from(
@@ -60,6 +70,79 @@ def resume_from(
                 f"{learner_id}: its checkpoint is not at {part}; it resumes exactly only if its "
                 "script keeps snapshots in a folder of its own"
             )
+
+
+def branch_from(
+    files: RunFiles,
+    resolved: Resolved,
+    source: Path | Url,
+    choice: str,
+    *,
+    skip_data: str | None = None,
+) -> str:
+    """Begins a new run at a snapshot in ``source``, and returns a summary. See `resume_from`."""
+    from synchronizer_server.node.branch import branch_stores
+    from synchronizer_server.node.restore import choose, complete_snapshots
+
+    run, fleet = resolved.run.value, resolved.fleet.value
+    name = choose(complete_snapshots(source), choice).name
+    if 0 < run.total_global_steps <= name.global_step:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the branch would begin at global step {name.global_step} and end at "
+            f"{run.total_global_steps}; give a higher --global-steps, which counts the parent's",
+        )
+    stores = [x for x in (files.store_of(0), files.store_of(1)) if x.exists()]
+    own = fleet.snapshots or files.snapshots
+    result = branch_stores(
+        stores,
+        run.run_id,
+        own,
+        source=source,
+        choice=str(name),
+        skip_data=skip_data,
+        salt=new_uid(),
+    )
+    return f"{result.describe()}. Its own snapshots go to {own}"
+
+
+def resolve_branch(
+    flags: Mapping[str, object], file: Path | None, parent: RunFiles, default_run_id: str
+) -> Resolved:
+    """Like `resolve`, with the settings of another run wherever no source gives one."""
+    unkept = _NOT_INHERITED | frozenset(READING if flags.get("data") else ())
+    if not stored_fleet(parent.config).command:
+        unkept |= {"data_length"}
+    return resolve(
+        flags, os.environ, file, default_run_id=default_run_id, stored=parent.config, unkept=unkept
+    )
+
+
+def without_foreign_snapshots(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:
+    """Takes the folder of snapshots out of the settings, if it is that of a run with another id.
+
+    Returns:
+        The settings, and that folder or None.
+    """
+    from synchronizer_server.node.restore import complete_snapshots
+
+    fleet = resolved.fleet
+    found = complete_snapshots(fleet.value.snapshots) if fleet.value.snapshots else []
+    if not found or found[-1].run_id == resolved.run.value.run_id:
+        return resolved, None
+    own = dataclasses.replace(
+        fleet,
+        value=dataclasses.replace(fleet.value, snapshots=None),
+        origins={**fleet.origins, "snapshots": "default"},
+    )
+    return dataclasses.replace(resolved, fleet=own), fleet.value.snapshots
+
+
+def snapshots_in(location: Path | Url) -> Path | Url:
+    """Returns the folder of snapshots of a run directory, and any other location unchanged."""
+    if isinstance(location, Path) and (files := RunFiles(location)).config.exists():
+        return stored_fleet(files.config).snapshots or files.snapshots
+    return location
 
 
 def list_snapshots(location: Path | Url) -> list[str]:

@@ -315,17 +315,19 @@ class _Sources:
         flags: parameters of the command line by name.
         environ: the ``DILOCO_`` variables.
         file: the user's TOML file.
-        stored: the ``config.toml`` of the run that is resumed.
+        stored: the ``config.toml`` of the run that is resumed or branched.
+        unkept: the settings in that file that do not apply.
     """
 
     flags: Mapping[str, object]
     environ: Mapping[str, str]
     file: Path | None
     stored: Path | None = None
+    unkept: frozenset[str] = frozenset()
 
     def kept(self, section: str) -> dict[str, object]:
         """Returns the stored settings of a section that no other source replaces."""
-        given = self.given(section)
+        given = self.given(section) | self.unkept
         if given & {"owners", "shards"}:  # two names for one setting
             given |= {"owners", "shards"}
         values = _read(self.stored, section)
@@ -357,6 +359,7 @@ def resolve(
     default_run_id: str,
     prefers_isoloco: bool = False,
     stored: Path | None = None,
+    unkept: frozenset[str] = frozenset(),
 ) -> Resolved:
     """Resolves all three sections and fills in the values that one implies for another.
 
@@ -371,6 +374,7 @@ def resolve(
         default_run_id: id of the run where none is given.
         prefers_isoloco: whether IsoLoCo is the default where it suits the shipped trainer.
         stored: the file of an existing run, for the settings that no other source gives.
+        unkept: the settings that are not taken from that file.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
@@ -379,7 +383,7 @@ def resolve(
     settings = {
         name: value for name, value in given_variables(environ).items() if name not in foreign
     }
-    sources = _Sources(flags, settings, file, stored)
+    sources = _Sources(flags, settings, file, stored, unkept)
     fleet, warnings = _owners_as_shards(_load_fleet(sources))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others

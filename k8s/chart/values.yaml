@@ -77,6 +77,9 @@ snapshots:
   location: ""
   # The snapshot that a stopped fleet returns to, as "TERM.STEP".
   restore: ""
+  # With `restore`: the `location` of another run, which is only read. A new install then begins as a
+  # branch of that run.
+  branchFrom: ""
   # With `restore` and leased data: `discarded` skips the data of the discarded rounds, and a number
   # skips so many samples.
   skipData: ""

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, part_name
+from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, line_of, part_name
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.locations import Location
@@ -44,11 +45,13 @@ class RunFacts:
         origin: None if the synchronizer is older than 0.3.0, and in local mode.
         fingerprint: of the layout; empty for a new run, and None in local mode.
         snapshots_url: the synchronizer's snapshots, if they are in object storage.
+        ancestor_uids: the runs that this one is a branch of.
     """
 
     origin: Origin | None = None
     fingerprint: str | None = None
     snapshots_url: str = ""
+    ancestor_uids: tuple[str, ...] = ()
 
 
 class Found(NamedTuple):
@@ -84,6 +87,7 @@ class Finder:
         self._resume_from = resume_from
         self._run, self._origin = RunFacts(), Origin()
         self._is_folder_taken = self._may_retry = False
+        self._snapshot_folder: Location | None = None
         self._marked: set[tuple[str, int]] = set()
         self.failures: list[DilocoError] = []
 
@@ -106,10 +110,14 @@ class Finder:
         uid, plain = run.origin.run_uid, self._in_subfolder("")
         with self.noting_failure():
             has_moved = bool(uid) and locations.exists(self._in_subfolder(uid))
-            self._is_folder_taken = has_moved or read_label(plain).origin.is_foreign_to(run.origin)
+            first = run.origin if has_moved else read_label(plain).origin
+            is_other = first.is_foreign_to(run.origin) or _line_of(first) != _line_of(run.origin)
+            self._is_folder_taken = has_moved or is_other
         if self._is_folder_taken:
             _LOG.info(
-                "%s: another run uses %s, so this one uses a subfolder", self._learner_id, plain
+                "%s: %s is left to another run, and this one uses a subfolder",
+                self._learner_id,
+                plain,
             )
 
     def candidates(self, snapshots: SnapshotDirectory | None) -> dict[Source, Location]:
@@ -142,6 +150,9 @@ class Finder:
             return None
         main = load_training_state(path)
         saved = saved_state_from(main.learner)
+        if saved.cut is not None and saved.origin.run_uid in run.ancestor_uids:
+            # A branch has data leases of its own.
+            saved = replace(saved, origin=self._origin, cut=None, leases=None)
         is_foreign = run.origin is not None and saved.origin.is_foreign_to(run.origin)
         if is_foreign or (run.fingerprint == "" and not is_exact):
             raise DilocoError(Reason.RUN_MISMATCH, f"{path} belongs to another run")
@@ -195,8 +206,11 @@ class Finder:
             return {}
         part = snapshots.part(SnapshotName.parse(name), self._learner_id)
         restore = name, self._origin.restored_term
+        folder = self._snapshot_folder = locations.parent_of(part)
         with self.noting_failure():
-            if self._is_unused(part) and self._mark_used(part):
+            # The script of a branch may name its parent's folder, which must get no marker.
+            is_parents = self._is_inherited(part) and uid_at(folder) != self._origin.run_uid
+            if not is_parents and self._is_unused(part) and self._mark_used(part):
                 self._marked.add(restore)
         return {Source.SNAPSHOT if restore in self._marked else Source.EARLIER_SNAPSHOT: part}
 
@@ -213,11 +227,22 @@ class Finder:
         files = (x for folder in folders for x in locations.files_in(folder) if x != own)
         labels = {x: read_label(x) for x in files if x.name.endswith(_SUFFIX)}
         steps = {x: step for x, (origin, step) in labels.items() if origin == self._origin and step}
-        return max(steps, key=steps.__getitem__, default=None)
+        if steps or self._snapshot_folder is None or not self._run.ancestor_uids:
+            return max(steps, key=steps.__getitem__, default=None)
+        inherited = (x for x in locations.files_in(self._snapshot_folder) if self._is_inherited(x))
+        return next(inherited, None)
+
+    def _is_inherited(self, path: Location) -> bool:
+        """Whether a file is the checkpoint of a learner of the run that this one branched from."""
+        uids = self._run.ancestor_uids
+        return (
+            bool(uids) and path.name.endswith(_SUFFIX) and read_label(path).origin.run_uid in uids
+        )
 
     def _in_subfolder(self, run_uid: str) -> Location:
         assert self._checkpoints is not None, "checkpoints are on"
-        name = part_name(f"run-{run_uid}").removesuffix(_SUFFIX)
+        line = _line_of(self._origin)
+        name = part_name(f"run-{run_uid}" + (f"-{line}" if line else "")).removesuffix(_SUFFIX)
         folder = self._checkpoints / name if run_uid else self._checkpoints
         return folder / part_name(self._learner_id)
 
@@ -236,3 +261,7 @@ class Finder:
             _LOG.warning("a later start may resume from %s again: %s", path, error.message)
             return False
         return True
+
+
+def _line_of(origin: Origin) -> int:
+    return line_of(origin.restored_term)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.run_identity import check_own, uid_at
-from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
+from decoupled_diloco.storage.snapshots import SnapshotName, first_term_of_new_line, line_of
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.data.leases import DataLeases
@@ -46,6 +46,7 @@ class RestoreResult:
         num_given_up: number of newer rounds that were discarded; None if they are damaged.
         num_skipped: samples that will not be trained on, including those on lease at the cut.
         num_ahead: those of them that had not been leased at the cut; None if no data is skipped.
+        parent: the run from which it was copied, if this restore began a branch.
     """
 
     manifest: Manifest
@@ -53,6 +54,7 @@ class RestoreResult:
     num_given_up: int | None
     num_skipped: int = 0
     num_ahead: int | None = None
+    parent: Parent | None = None
 
     def describe(self) -> str:
         """Returns a summary for the user."""
@@ -65,6 +67,16 @@ class RestoreResult:
             f"restored snapshot {self.manifest.name} as term {self.term}: {rounds} are discarded; "
             "the synchronizer removes their files later"
         )
+        if self.parent is not None:
+            summary = (
+                f"branched from snapshot {self.manifest.name} of run {self.parent.run_id}, as term "
+                f"{self.term}"
+            )
+        elif line_of(self.term) != self.manifest.name.line and self.num_given_up is None:
+            summary = (
+                f"restored snapshot {self.manifest.name} as term {self.term}: the earlier "
+                "snapshots are never pruned, because the original run may still need them"
+            )
         if self.num_ahead is None:
             return summary
         return (
@@ -120,16 +132,37 @@ def restore_snapshot(
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
-    manifests = store.snapshots()
-    manifest = choose(manifests, choice)
+    manifest, term = _plan(store.snapshots(), choice, max(term - 1, store.highest_term()))
+    return _restore(store, manifest, term, skip_data)
+
+
+def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tuple[Manifest, int]:
+    """Returns the snapshot to restore, and the new term for stores with this highest one.
+
+    A snapshot of a later line is that of a copy of the run, and is chosen only by its name.
+    """
+    own = [x for x in manifests if highest_term and x.name.line <= line_of(highest_term)]
+    is_named = any(choice == str(x.name) for x in manifests)
+    manifest = choose(own if own and not is_named else manifests, choice)
+    if manifest not in own:
+        return manifest, first_term_of_new_line([highest_term, *(x.name.term for x in manifests)])
+    if len(own) < len(manifests):
+        logger.warning(
+            "snapshot %s is that of a copy of this run; give its name to continue that instead",
+            next(x.name for x in reversed(manifests) if x not in own),
+        )
+    return manifest, 1 + max(highest_term, own[-1].name.term)
+
+
+def _restore(
+    store: RoundStore, manifest: Manifest, term: int, skip_data: str | None
+) -> RestoreResult:
     try:
         loaded = store.load()
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
         loaded = None
     record, _ = store.restore_snapshot(manifest.name)
-    # An empty store knows the run's terms only from the snapshots.
-    term = max(term, 1 + store.highest_term(), 1 + manifests[-1].name.term)
     newest = None if loaded is None else loaded[0]
     num_ahead = None if skip_data is None else _num_to_skip(skip_data, record, newest)
     first = _data_of(record, manifest, term, num_ahead)
@@ -170,21 +203,26 @@ def restore_stores(
             )
             for path in paths
         ]
-        term = 1 + max(store.highest_term() for store in stores)
-        if isinstance(snapshots, Url):
-            remote = RemoteSnapshots(snapshots)
-            manifests = remote.complete(run_id)
-            name = choose(manifests, choice).name
+        highest_term = max(store.highest_term() for store in stores)
+        location = snapshots or paths[0] / SNAPSHOTS
+        manifest, term = _plan(complete_snapshots(location), choice, highest_term)
+        if manifest.run_id != run_id:
+            raise UsageError(
+                Reason.RUN_MISMATCH,
+                f"{location} holds snapshots of run {manifest.run_id!r}, not {run_id!r}; give that "
+                "id to continue the run, or begin a branch of it with --branch-from",
+                path=location,
+            )
+        if url is not None:
             for run_uid in filter(None, map(uid_at, paths)):
-                check_own(snapshots / str(name), run_uid)
-            stack.enter_context(_downloaded(remote, name, staging))
-            choice, term = str(name), max(term, 1 + manifests[-1].name.term)
-        result = restore_snapshot(stores[0], choice, term=term, skip_data=skip_data)
+                check_own(url / str(manifest.name), run_uid)
+            stack.enter_context(_downloaded(RemoteSnapshots(url), manifest.name, staging))
+        result = _restore(stores[0], manifest, term, skip_data)
         # A store that lags has discarded less, but must continue at the same sample.
         same = None if result.num_ahead is None else str(result.num_ahead)
         for store in stores[1:]:
-            restore_snapshot(store, choice, term=result.term, skip_data=same)
-    _snapshots_at(snapshots or paths[0] / SNAPSHOTS).mark_unused(result.manifest.name)
+            _restore(store, manifest, term, same)
+    _snapshots_at(location).mark_unused(manifest.name)
     return result
 
 

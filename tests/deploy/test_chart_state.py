@@ -1,5 +1,6 @@
 """The chart keeps the learners' state across restarts and upgrades, and restores snapshots."""
 
+import json
 import os
 import subprocess
 
@@ -8,7 +9,7 @@ import pytest
 from learner_client.config.environment import read_environment
 from synchronizer_server.cli import restore
 from tests.deploy.test_chart import COMMAND, ISLANDS, containers, problems
-from tests.support.deploy.chart import install_notes, render
+from tests.support.deploy.chart import helm_template, install_notes, render
 from tests.support.deploy.manifests import environment, find, name_of, of_kind, walk
 
 pytestmark = pytest.mark.integration
@@ -85,9 +86,25 @@ def test_a_restore_precedes_each_synchronizer_and_its_removal_restarts_no_learne
     given, served = restore.make_context("", container["args"]).params, environment(synchronizer)
     assert str(given.pop("store")) == served["DILOCO_STORE"]
     assert given.pop("snapshots") == served["DILOCO_SNAPSHOTS"] == "s3://bucket/run"
+    assert given.pop("branch_from") is None
     assert given == {"run_id": "run", "snapshot": "1.200", "skip_data": "10000000", "once": True}
     assert str(settings(resources).snapshots) == "s3://bucket/run"
     assert learner_jobs(resources) == learner_jobs(render(**EGRESS, snapshots=location))
+
+
+def test_a_branch_reads_its_parents_location_and_needs_one_of_its_own():
+    snapshots = {
+        "location": "s3://bucket/cool",
+        "restore": "1.200",
+        "branchFrom": "s3://bucket/run",
+    }
+    [container] = containers(render(**EGRESS, snapshots=snapshots), "restore")
+    given = restore.make_context("", container["args"]).params
+    assert (given["snapshots"], given["branch_from"]) == ("s3://bucket/cool", "s3://bucket/run")
+    assert 'snapshots.branchFrom=""' in install_notes(**EGRESS, snapshots=snapshots)
+    for change, text in (({"location": "s3://bucket/run/"}, "its own"), ({"restore": ""}, "both")):
+        values = {"image": "a:1", **EGRESS, "snapshots": snapshots | change}
+        assert text in helm_template(json.dumps(values)).stderr
 
 
 def test_an_early_end_is_a_failure_only_on_request():

@@ -135,7 +135,7 @@ async def survives_the_loss_of_its_store(folder: Path, url: Url, num_shards: int
     global_step = load_published(uploaded, str(url))
     assert f"1.{global_step}" == name
     assert not torch.equal(uploaded.weights[0], restored.weights[0])
-    assert restore_store(folder / "new", fleet.replica.run.run_id, url, "latest").term == 2
+    assert restore_store(folder / "new", fleet.replica.run.run_id, url, "latest").term == 10_001
     assert not (folder / "new/staging").exists()
     async with fleet_with_snapshots(folder / "new", url, num_shards) as fleet:
         snapshots = fleet.replica.engine.snapshots

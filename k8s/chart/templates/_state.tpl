@@ -55,6 +55,9 @@ args:
   - {{ print "--run-id=" (include "diloco.settings" . | fromJson).DILOCO_RUN_ID | quote }}
   - {{ print "--snapshots=" (include "diloco.snapshots" .) | quote }}
   - --snapshot={{ include "diloco.restore" . }}
+  {{- with .Values.snapshots.branchFrom }}
+  - {{ print "--branch-from=" . | quote }}
+  {{- end }}
   {{- with .Values.snapshots.skipData }}
   - --skip-data={{ ternary . (int64 .) (kindIs "string" .) }}
   {{- end }}

@@ -52,6 +52,17 @@
 {{- fail "snapshots.restore needs snapshots.location, from which both synchronizers read the snapshot" }}
 {{- end }}
 {{- end }}
+{{- with ($v.snapshots).branchFrom }}
+{{- if and (contains "://" .) $v.networkPolicy.enabled (not $v.networkPolicy.allowHttps) (not $v.networkPolicy.egress) }}
+{{- fail "the network policies would block snapshots.branchFrom; set networkPolicy.allowHttps or networkPolicy.egress" }}
+{{- end }}
+{{- if not $v.snapshots.restore }}
+{{- fail "snapshots.branchFrom needs the parent's snapshot in snapshots.restore; clear both once the branch merges" }}
+{{- end }}
+{{- if eq (trimSuffix "/" .) (trimSuffix "/" $v.snapshots.location) }}
+{{- fail "snapshots.location is that of the parent; give the branch a location of its own" }}
+{{- end }}
+{{- end }}
 {{- if eq $v.role "all" }}
 {{- if $v.datacenters }}
 {{- fail "datacenters needs role hub or datacenter; with role all, set learners" }}

@@ -111,17 +111,18 @@ def read(url: Url, start: int | None = None, end: int | None = None) -> bytes:
         return bytes(filesystem.cat_file(path, start=start, end=end))
 
 
+def read_blocks(url: Url) -> Iterator[bytes]:
+    """Yields the content of an object."""
+    with _errors(url, "reading"):
+        filesystem, path = _resolve(url)
+        with filesystem.open(path, "rb") as file:
+            yield from iter(lambda: file.read(BLOCK_BYTES), b"")
+
+
 def download(url: Url, target: Path, on_block: Callable[[], None] = lambda: None) -> None:
     """Copies an object to a file. Also raises OSError if the file cannot be written."""
-
-    def blocks() -> Iterator[bytes]:
-        with _errors(url, "reading"):
-            filesystem, path = _resolve(url)
-            with filesystem.open(path, "rb") as file:
-                yield from iter(lambda: file.read(BLOCK_BYTES), b"")
-
     with target.open("wb") as copy:
-        for block in blocks():
+        for block in read_blocks(url):
             copy.write(block)
             on_block()
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import hashlib
 import secrets
 from collections.abc import Mapping
+from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
@@ -20,7 +21,43 @@ from decoupled_diloco.values.urls import Url
 UID_KEY: Final = "run_uid"
 """The key of the uid in a run's description."""
 
+_PARENT_KEY: Final = "parent"
 _UID_BYTES: Final = 16
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Parent:
+    """The run from which a branch began, as the branch's description records it.
+
+    Attributes:
+        run_id: its id.
+        snapshot: the name of its snapshot.
+        uids: its uid, followed by those of its own ancestors.
+        shards: the data shard of each of its learner ids at the snapshot.
+        local_steps: the local step of each.
+    """
+
+    run_id: str
+    snapshot: str
+    uids: list[str]
+    shards: dict[str, int]
+    local_steps: dict[str, int]
+
+    def describe_branch(
+        self, description: Mapping[str, object], run_id: str, salt: str
+    ) -> dict[str, object]:
+        """Turns the parent's description into that of a branch.
+
+        The uid follows from the arguments, because each synchronizer may compute it by itself.
+        """
+        run_uid = uid_of(run_id, {_PARENT_KEY: asdict(self), "salt": salt})
+        return {**description, UID_KEY: run_uid, _PARENT_KEY: asdict(self)}
+
+
+def parent_of(description: Mapping[str, Any] | None) -> Parent | None:
+    """Returns the parent of a described run; None if it is no branch."""
+    fields = (description or {}).get(_PARENT_KEY)
+    return None if fields is None else Parent(**fields)
 
 
 def new_uid() -> str:
@@ -66,7 +103,8 @@ def check_own(snapshot: Path | Url, run_uid: str | None) -> None:
     if is_foreign(snapshot, run_uid):
         raise UsageError(
             Reason.RUN_MISMATCH,
-            f"{snapshot} is a snapshot of another run; give each run a folder of its own, or "
-            "continue that run by restoring the snapshot into an empty store",
+            f"{snapshot} is a snapshot of another run; give each run a folder of its own, "
+            "begin a branch of that run with --branch-from, or continue it by restoring the "
+            "snapshot into an empty store",
             path=snapshot,
         )

@@ -6,7 +6,7 @@ import contextlib
 import hashlib
 import re
 import urllib.parse
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -21,6 +21,10 @@ MANIFEST: Final = "manifest.json"
 
 USED_SUFFIX: Final = ".used"
 """Ends the name of an object that marks a learner checkpoint as resumed from."""
+
+_TERMS_PER_LINE: Final = 10_000
+_NUM_LINES: Final = 100
+"""A forced promotion skips a multiple of all lines' terms, and so stays in its line."""
 
 _MAX_NAME: Final = 128
 _NAME: Final = re.compile(r"(\d{1,18})\.(\d{1,18})")
@@ -41,6 +45,11 @@ class SnapshotName:
     term: int
     global_step: int
 
+    @property
+    def line(self) -> int:
+        """See `line_of`."""
+        return line_of(self.term)
+
     def __str__(self) -> str:
         return f"{self.term}.{self.global_step}"
 
@@ -58,6 +67,22 @@ class SnapshotName:
                 f"{text[:40]!r} is not a snapshot name; use TERM.GLOBAL_STEP, such as 1.200",
             )
         return name
+
+
+def line_of(term: int) -> int:
+    """Returns the line of a term, which tells apart the copies of a run that share their folders.
+
+    A restore into an empty store cannot know that the original is lost, so it begins a new line.
+    No line prunes the snapshots of another, or replaces its learners' checkpoints.
+    """
+    return term // _TERMS_PER_LINE % _NUM_LINES
+
+
+def first_term_of_new_line(used: Collection[int]) -> int:
+    """Returns a term above the used ones, in a line after theirs."""
+    highest = max(used)
+    num_lines_ahead = 1 + max(map(line_of, used)) - line_of(highest)
+    return (highest // _TERMS_PER_LINE + num_lines_ahead) * _TERMS_PER_LINE + 1
 
 
 def names_among(texts: Iterable[str]) -> list[SnapshotName]:

@@ -125,7 +125,7 @@ def test_an_empty_store_is_restored(run, url, tmp_path, is_remote):
     snapshots = url if is_remote else run.staging
     arguments = f"restore --store {tmp_path}/new --run-id {RUN} --snapshots {snapshots}".split()
     output = CliRunner().invoke(cli, arguments, catch_exceptions=False).output
-    assert output.startswith(f"restored snapshot {name} as term 2")
+    assert output.startswith(f"restored snapshot {name} as term 10001")
     load_published(model := tied_model(1), tmp_path / "new")
     assert bits(model.state_dict()) == bits(run.model.state_dict())
 
