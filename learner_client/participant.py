@@ -22,6 +22,7 @@ from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.core.failures import is_own_failure
 from learner_client.data.loaders import random_samplers
 from learner_client.data.position import DataPosition, Note, Reader, notes_of
 from learner_client.model.checks import check_not_capturing
@@ -509,11 +510,17 @@ class Participant(ABC):
 
     def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
+        if is_own_failure(error) and not termination.is_requested():
+            self._note_failure()
         if self._session is not None:
             self._session.record_error(error)
             if isinstance(error, Exception):
                 self._session.states.skip_last_checkpoint()
         return termination.reason_for_leaving(kind, error)
+
+    def _note_failure(self) -> None:
+        """Makes the learner report the leased samples on which the script has raised."""
+        self._root.exchange.data.has_failed = lambda: True
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves the run and stops the background thread within ``timeout_s``. Idempotent.

@@ -231,6 +231,9 @@ class Island(Participant):
             raise
         self._saves_at_stop = self._has_checkpoints
 
+    def _note_failure(self) -> None:
+        self.data.note_failure()
+
     def _align_copies(self) -> None:
         self._parameters.align_copies(is_final=self.finished)
 

@@ -166,6 +166,7 @@ async def fetch_facts(transport: Transport) -> RunFacts:
         origin=_origin_from(run.origin) if run.HasField("origin") else None,
         fingerprint=run.layout_fingerprint,
         snapshots_url=run.origin.snapshots_url,
+        ancestor_uids=tuple(run.origin.ancestor_uids),
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -208,10 +208,11 @@ def new_state(
         now=now,
     )
     if settings.data_mode == "leases":
+        record = DataRecord() if restored is None else restored.data
         state.data = DataLeases(
             length=settings.data_length,
             lease_length=settings.data_lease_length,
-            record=restored.data if restored is not None and restored.data.num_issued else None,
+            record=record if record.num_issued else replace(record, length=settings.data_length),
             leases=restored.leases if restored is not None else (),
         )
     if restored is not None:

@@ -224,8 +224,8 @@ class SynchronizerCore:
             case ev.RoundPersisted():
                 self._scheduler.on_persisted(event, now)
                 self.snapshots.on_published(now)
-            case ev.DataRequested():
-                self._data.on_requested(event, now)
+            case ev.DataRequested() | ev.DataFailed():
+                self._data.take(event, now)
             case ev.PushFailed():
                 self._pushes.on_failed(event)
             case ev.LossJudged():

@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
 from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.run_identity import UID_KEY, new_uid
+from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
@@ -59,6 +59,7 @@ class JoinHandler:
         check_capacity: raises DilocoError if the first learner's model does not fit.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         origin: identity and history of the run. The first join of a new run adds the uid.
+        parent: of a branch. Learners with its ids continue on their data shards, where possible.
     """
 
     def __init__(
@@ -68,7 +69,11 @@ class JoinHandler:
         check_capacity: CapacityCheck,
         check_snapshots: Callable[[], Awaitable[None]] | None,
         origin: RunOrigin,
+        *,
+        parent: Parent | None = None,
     ) -> None:
+        self._inherited_shards = parent.shards if parent else {}
+        self._inherited_steps = parent.local_steps if parent else {}
         self.origin = origin
         self._check_snapshots = check_snapshots
         self._engine = engine
@@ -116,6 +121,15 @@ class JoinHandler:
         """Removes a learner that leaves the run."""
         incarnation = incarnation_from(request.incarnation)
         require_current(self._engine, request.learner_id, incarnation)
+        if request.failed_on:
+            self._engine.handle(
+                ev.DataFailed(
+                    learner_id=request.learner_id,
+                    incarnation=incarnation,
+                    ranges=tuple(x.where for x in leases_from(request.failed_on)),
+                    num_steps=request.failed_after_steps,
+                )
+            )
         self._engine.handle(
             ev.LearnerLeft(
                 learner_id=request.learner_id,
@@ -306,8 +320,9 @@ class JoinHandler:
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:
         engine = self._engine
-        shard = self._shard(learner_id, request.shard if request.HasField("shard") else None)
-        previous, claims = previous_from(request), leases_from(request)
+        inherited = self._inherited_shards.get(learner_id)
+        shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
+        previous, claims = previous_from(request), leases_from(request.leases)
         self._check_leases(request, previous, claims)  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
@@ -376,7 +391,7 @@ class JoinHandler:
             layout_fingerprint=engine.layout.fingerprint,
             seed=state.seeder == (learner_id, incarnation),
             shard=learner.shard,
-            local_step=learner.local_step,
+            local_step=learner.local_step or self._inherited_steps.get(learner_id, 0),
             addresses=engine.deps.addresses,
             clock=engine.clock_message(),
             protocol_version=protocol,

@@ -18,7 +18,7 @@ from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.run_identity import uid_of
+from decoupled_diloco.storage.run_identity import parent_of, uid_of
 from decoupled_diloco.telemetry.journal import Journal, Observer
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
@@ -35,6 +35,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.joining import CapacityCheck, JoinHandler
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership, MembershipState
+from synchronizer_server.node.branch import with_own_data
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.runner import Runner
@@ -145,6 +146,7 @@ async def assemble(
         # Off the event loop, which must renew the lease while a large layout is built.
         layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
         settings = settings.resolved(layout.strategy)
+        loaded = with_own_data(loaded[0], await runner.submit(store.read_run), settings), loaded[1]
         _check_data(loaded[0], settings)
         restored = restored_from(loaded[0], await _read_back(membership), settings.quorum)
     claim = claim or _lone_claim(settings, store)
@@ -193,7 +195,10 @@ def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -
         origin.restored_snapshot, origin.restored_term = went_back.snapshot, went_back.term
     if resources.uploads is not None:
         origin.snapshots_url = str(resources.uploads.remote.url)
-    return JoinHandler(engine, store, resources.check_capacity, resources.check_snapshots, origin)
+    if (parent := parent_of(description)) is not None:
+        origin.ancestor_uids.extend(parent.uids)
+    checks = resources.check_capacity, resources.check_snapshots
+    return JoinHandler(engine, store, *checks, origin, parent=parent)
 
 
 def _last_restore(loaded: Loaded | None) -> WentBack | None:

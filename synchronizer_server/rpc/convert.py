@@ -91,16 +91,16 @@ def snapshot_from(request: pb.JoinRequest) -> str:
         raise malformed(error.message) from None
 
 
-def leases_from(request: pb.JoinRequest) -> tuple[DataLease, ...]:
-    """Returns the data leases that a joining learner claims to hold.
+def leases_from(messages: Sequence[pb.DataLease]) -> tuple[DataLease, ...]:
+    """Returns the data leases that a learner claims to hold.
 
     Raises:
         DilocoError: MALFORMED.
     """
-    if len(request.leases) > MAX_CLAIMED_LEASES:
-        raise malformed(f"{len(request.leases)} data leases; the limit is {MAX_CLAIMED_LEASES}")
+    if len(messages) > MAX_CLAIMED_LEASES:
+        raise malformed(f"{len(messages)} data leases; the limit is {MAX_CLAIMED_LEASES}")
     claims = []
-    for message in request.leases:
+    for message in messages:
         stop = check_count(message.stop, "the end of a data lease")
         if not message.lease_id or message.start >= stop:
             raise malformed(f"data lease {message.lease_id} from {message.start} to {stop}")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.effects import GrantData
-from synchronizer_server.core.events import DataRequested, LearnerJoined, StepReported
+from synchronizer_server.core.events import DataFailed, DataRequested, LearnerJoined, StepReported
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
@@ -23,11 +23,14 @@ class DataDispatcher:
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
 
-    def on_requested(self, event: DataRequested, now: float) -> None:
-        """Leases a range to a learner that asks."""
+    def take(self, event: DataRequested | DataFailed, now: float) -> None:
+        """Leases a range to a learner that asks, or records the samples that it has failed on."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         leases = self.state.data
         if leases is None or learner is None:
+            return
+        if isinstance(event, DataFailed):
+            leases.failed(event.learner_id, event.incarnation, event.ranges, event.num_steps)
             return
         learner.last_seen_at = now
         lease = leases.grant(event.learner_id, event.incarnation, event.request_id)
