@@ -111,7 +111,7 @@ class RemoteSnapshots:
         try:
             for old in self._names():
                 # An incomplete snapshot with a later name may be another leader's upload.
-                if old < name and old not in kept:
+                if old < name and old.line == name.line and old not in kept:
                     self.drop(old)
         except DilocoError as error:
             logger.warning("old snapshots could not be removed yet: %s", error.message)

@@ -27,7 +27,13 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
-from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName, names_among
+from decoupled_diloco.storage.snapshots import (
+    MANIFEST,
+    USED_SUFFIX,
+    SnapshotName,
+    line_of,
+    names_among,
+)
 from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import snapshot_missing
@@ -114,7 +120,7 @@ class DiskSnapshots:
         write_durably(directory / MANIFEST, encode_manifest(manifest))
         complete = [found.name for found in self.complete()]
         kept = retained(complete, keep, directory)
-        self._remove_all(name for name in self._names() if name not in kept)
+        self._remove_all(name for name in self._own_names() if name not in kept)
 
     def drop(self, name: SnapshotName) -> None:
         """Removes a snapshot, its manifest first. Another run's complete snapshot stays.
@@ -137,7 +143,7 @@ class DiskSnapshots:
     def clean(self) -> None:
         """Removes the incomplete snapshots that a crash has left."""
         self._remove_all(
-            name for name in self._names() if not (self._directory(name) / MANIFEST).exists()
+            name for name in self._own_names() if not (self._directory(name) / MANIFEST).exists()
         )
 
     def complete(self) -> list[Manifest]:
@@ -223,6 +229,11 @@ class DiskSnapshots:
             return []
         return names_among(path.name for path in listing(self._paths.snapshots))
 
+    def _own_names(self) -> list[SnapshotName]:
+        """Returns those of `_names` that no other copy of the run has written."""
+        line = line_of(max((term for term, _ in self._paths.terms()), default=0))
+        return [name for name in self._names() if name.line == line]
+
     def _remove_all(self, names: Iterable[SnapshotName]) -> None:
         for name in list(names):
             try:
@@ -242,14 +253,14 @@ def manifest_in(name: SnapshotName, data: bytes | None) -> Manifest | None:
 
 
 def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[SnapshotName]:
-    """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep``.
+    """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep`` of its line.
 
     Those of a history that a restore has discarded count as the oldest. Otherwise they would
     displace the restored snapshot, which is the last one that is known to be good.
     """
     new = SnapshotName.parse(pinned.name)
     record = _record_in(pinned).record
-    names = sorted(complete)
+    names = sorted(name for name in complete if name.line == new.line)
     if (went_back := record.data.went_back) is not None:
         restored, term = SnapshotName.parse(went_back.snapshot), went_back.term
         names.sort(key=lambda name: name <= restored or name.term >= term)

@@ -17,6 +17,7 @@ from decoupled_diloco.config.fields import newer_defaults
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
@@ -91,7 +92,8 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
         num_shards = 1 + max(record.shards.values(), default=0) if record is not None else 1
         if settings.num_learners < num_shards:
             conflicts = [f"num_learners = {num_shards} or more, not {settings.num_learners}"]
-    if conflicts:
+    # A branch has no settings file until its first start, at which it may choose other data.
+    if conflicts and (parent_of(description) is None or (store / _FILE).exists()):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {settings.run_id!r} has {'; '.join(conflicts)}. With a different value, samples "
