@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from synchronizer_server.core.records import ContributionRecord
+from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
 
@@ -95,6 +96,7 @@ class Damper:
         planned = self._state.settings.num_learners
         if _TOLERANCE * num_live >= planned:
             return 1.0
-        # Learners that never arrived are not missed. These counts survive a restart.
-        full = min(planned, sum(x.num_tokens_merged > 0 for x in self._state.roster))
+        # Learners that never arrived or were drained are not missed. Both facts survive a restart.
+        wanted = (x for x in self._state.roster if x.state is not LearnerState.DRAINED)
+        full = min(planned, sum(x.num_tokens_merged > 0 for x in wanted))
         return math.sqrt(num_live / full) if _TOLERANCE * num_live < full else 1.0

@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.damping import Damper
-from synchronizer_server.core.records import ContributionRecord
+from synchronizer_server.core.records import ContributionRecord, DrainRecord
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import Restored, new_state
 
@@ -23,12 +23,13 @@ class Fleet:
         self.names, self.global_step, self.local_steps = names, 0, Counter()
         self.restart()
 
-    def restart(self):
+    def restart(self, drained=""):
         restored = Restored(
             global_step=self.global_step, versions=(), quorum=1, local_steps={},
             incarnations=dict.fromkeys(self.names, LIFE),
             shards={name: shard for shard, name in enumerate(self.names)},
             tokens_merged=dict.fromkeys(self.names, 1),
+            drains=tuple(DrainRecord(learner_id=x, reason="done", has_left=True) for x in drained),
         )  # fmt: skip
         settings = RunSettings(num_learners=8, num_fragments=P, sync_interval=H)
         self.damper = Damper(new_state(settings, term=1, num_fragments=P, restored=restored, now=0))
@@ -102,3 +103,10 @@ def test_fleet_is_damped_while_less_than_half_of_it_is_live():
 def test_learners_that_never_came_or_were_not_planned_are_not_missed():
     assert Fleet("a").syncs(a=1) == UNDAMPED
     assert Fleet("abcdefghijklmnop").syncs(live="abcd", a=1) == UNDAMPED
+
+
+@pytest.mark.parametrize(("drained", "factor"), [("bcdefgh", 1), ("cdefgh", 1), ("efgh", 0.5)])
+def test_drained_learners_are_not_missed(drained, factor):
+    fleet = Fleet("abcdefgh")
+    fleet.restart(drained)
+    assert fleet.syncs(live="a", a=1) == [factor] * P
