@@ -74,6 +74,7 @@ class Participant(ABC):
                 self.finished or (not rank and self._root.exchange.is_waiting_for_data)
             ),
             on_timeout=lambda message: self._root.warn(Reason.STALLED, message),
+            skips=self._probe.skips,
         )
         self._termination = termination.Termination()
         self._termination.exits = options.exit_on_sigterm
@@ -163,6 +164,7 @@ class Participant(ABC):
         synchronizes with the GPU, as ``loss.item()`` does.
         """
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
+        self._probe.skips.on_iteration(self._loss)
 
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.
@@ -237,7 +239,7 @@ class Participant(ABC):
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
         reader = self._position.add(loader, start, shuffle_seed)
-        return Batches(self._position, reader, self._may_go_on, self._probe.fingerprints.on_batch)
+        return Batches(self._position, reader, self._may_go_on, self._probe.on_batch)
 
     def _may_go_on(self, reader: Reader[T]) -> bool:
         """Whether a call of ``batches`` gives another batch. The first time, it seeks its place."""

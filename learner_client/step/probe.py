@@ -12,6 +12,7 @@ from learner_client.core.openings import OpeningRecorder
 from learner_client.core.reports import LoaderNotes, Signals
 from learner_client.data.position import DataPosition
 from learner_client.step.fingerprints import BatchFingerprints
+from learner_client.step.skips import SkippedSteps
 
 
 class LoopProbe:
@@ -23,12 +24,14 @@ class LoopProbe:
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
         fingerprints: samples the batches.
+        skips: notices training without steps, on every rank.
         loaders: the record of all ranks' loaders after this step.
     """
 
     def __init__(self, position: DataPosition) -> None:
         self.recorded_rate: float | None = None
         self.fingerprints = BatchFingerprints()
+        self.skips = SkippedSteps()
         self.loaders: LoaderNotes | None = None
         self.position = position
         self._model: nn.Module | None = None
@@ -39,6 +42,12 @@ class LoopProbe:
         """Names the loop's model and optimizers. Only an ``nn.Module`` shows its batches."""
         self._model = model if isinstance(model, nn.Module) else None
         self._optimizers = optimizers
+        self.skips.attach(model)
+
+    def on_batch(self, batch: object) -> None:
+        """Takes a batch that ``batches`` yields."""
+        self.fingerprints.on_batch(batch)
+        self.skips.on_iteration()
 
     def watch_batches(self, local_step: int) -> None:
         """Begins to sample the batches of the steps after ``local_step``."""

@@ -16,6 +16,7 @@ from typing import Final
 from torch import nn
 
 from decoupled_diloco.errors import EXIT_RETRY
+from learner_client.step.skips import SkippedSteps
 
 _LOG = logging.getLogger(__name__)
 
@@ -27,18 +28,31 @@ _BACKSTOP_S: Final = 10.0
 _STDERR: Final = 2
 _MODULE_CALL: Final = nn.Module._call_impl.__code__
 
+_HANGS: Final = (
+    "no inner step or forward pass for {:g} s, so the process exits to be restarted; its log has "
+    "the threads' stacks. If the pause is intended, put it inside 'with learner.paused():' or "
+    "raise DILOCO_STEP_TIMEOUT_S"
+)
+_SKIPS: Final = (
+    "every step for {:.0f} s was skipped, and the loss or the gradients are not finite, so the "
+    "process exits to be restarted from the fleet's weights. If this repeats, check its hardware "
+    "and data, or train in bf16"
+)
+
 
 class Watchdog:
     """Watches the training thread for progress, from a thread of its own.
 
     Inner steps are progress. So are forward passes, which keeps a long evaluation alive. They are
-    found by sampling the thread's stack, because a hook would disturb ``torch.compile``.
+    found by sampling the thread's stack, because a hook would disturb ``torch.compile``. Training
+    that leads to no step is not progress; see `SkippedSteps`.
 
     Args:
         name: for log lines.
         timeout_s: seconds without progress after which the process exits; 0 never exits.
         may_idle: whether the thread has a reason not to step, such as a complete run.
         on_timeout: reports the message with which the process exits.
+        skips: observes the loop's training.
 
     Attributes:
         idle_s: seconds since the last progress; None before the watch begins.
@@ -51,9 +65,11 @@ class Watchdog:
         *,
         may_idle: Callable[[], bool],
         on_timeout: Callable[[str], None] = _LOG.error,
+        skips: SkippedSteps | None = None,
     ) -> None:
         self._name, self._timeout_s = name, timeout_s
         self._may_idle, self._on_timeout = may_idle, on_timeout
+        self._skips = skips or SkippedSteps()
         self._stacks_after_s = _STACKS_AFTER_S
         self.idle_s: float | None = None
         self._thread_id = 0
@@ -64,6 +80,7 @@ class Watchdog:
     def on_step(self) -> None:
         """Records an inner step of the calling thread."""
         self._thread_id, self._has_stepped = threading.get_ident(), True
+        self._skips.on_step()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -97,12 +114,20 @@ class Watchdog:
             self._set_backstop(is_on=not is_excused)
             has_stepped, self._has_stepped = self._has_stepped, False
             idle_s = 0.0 if has_stepped or is_excused or self._runs_model() else idle_s + _TICK_S
-            self.idle_s = idle_s
+            if has_stepped or not is_excused:
+                self._skips.on_tick(_TICK_S, has_stepped=has_stepped)
+            skipped_s = 0.0 if is_excused else self._skips.seconds
+            self.idle_s = max(idle_s, skipped_s)
             if 0 < self._timeout_s <= idle_s:
                 self._log_stacks(idle_s)
-                self._exit()
-            if idle_s >= self._stacks_after_s:
-                self._log_stacks(idle_s)
+                self._exit(_HANGS.format(self._timeout_s))
+            if 0 < self._timeout_s <= skipped_s and self._skips.are_hopeless():
+                self._exit(_SKIPS.format(skipped_s))
+            if self.idle_s >= self._stacks_after_s:
+                if idle_s >= skipped_s:
+                    self._log_stacks(idle_s)
+                else:
+                    _LOG.warning("%s: trained for %.0f s without a step", self._name, skipped_s)
                 self._stacks_after_s *= 2  # A pause that the loop makes regularly is logged once.
         self._set_backstop(is_on=False)
 
@@ -139,11 +164,7 @@ class Watchdog:
             "%s: no progress for %.0f s; its threads are at:\n%s", self._name, idle_s, stacks
         )
 
-    def _exit(self) -> None:
-        self._on_timeout(
-            f"no inner step or forward pass for {self._timeout_s:g} s, so the process exits to be "
-            "restarted; its log has the threads' stacks. If the pause is intended, put it inside "
-            "'with learner.paused():' or raise DILOCO_STEP_TIMEOUT_S"
-        )
+    def _exit(self, message: str) -> None:
+        self._on_timeout(message)
         time.sleep(_REPORT_S)
         os._exit(EXIT_RETRY)

@@ -1,0 +1,91 @@
+"""Notices a loop that goes on training but takes no inner step, as under a ``GradScaler``."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from learner_client.model.tensors import local_tensor
+
+_LOOK_AFTER_STEPS: Final = 3
+_LOOK_AFTER_START_S: Final = 60.0
+_HOPELESS_STEPS: Final = 50
+"""A loss scaler halves its scale at each skip, so it needs at most about 32 to find one."""
+
+
+class SkippedSteps:
+    """Times how long a loop has been training without an inner step.
+
+    Training shows as new gradients, recorded losses or batches, in the model's mode of its last
+    step. The watchdog's thread looks for these signs, and only once a step is overdue. A healthy
+    loop therefore pays nothing. All times are in seconds.
+    """
+
+    def __init__(self) -> None:
+        self._model: nn.Module | None = None
+        self._parameters: list[Tensor] = []
+        self._loss: float | Tensor = 0.0
+        self._num_calls = 0
+        self._was_training = False
+        self._steps_s: deque[float] = deque(maxlen=3)
+        self._has_begun = False
+        self._signs: object = None
+        self._since_step_s = self._trained_at_s = self._longest_gap_s = 0.0
+
+    def attach(self, model: object) -> None:
+        """Names the loop's model. Only an ``nn.Module`` shows its gradients."""
+        if isinstance(model, nn.Module):
+            self._model, self._parameters = model, [x for x in model.parameters() if x.is_leaf]
+
+    def on_iteration(self, loss: float | Tensor | None = None) -> None:
+        """Takes a batch or a recorded loss, on the training thread."""
+        if torch.is_grad_enabled():
+            self._num_calls += 1
+            self._loss = self._loss if loss is None else loss
+
+    def on_step(self) -> None:
+        """Takes an inner step, on the training thread."""
+        self._was_training = self._model is not None and self._model.training
+        self._loss = 0.0
+
+    def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
+        """Takes time that has passed outside an intended pause. The first tick is the start."""
+        self._since_step_s += tick_s
+        if has_stepped:
+            if self._has_begun:
+                self._steps_s.append(self._since_step_s)
+            self._has_begun = True
+            self._since_step_s = self._trained_at_s = self._longest_gap_s = 0.0
+        elif self._is_overdue() and self._has_trained():
+            gap_s, self._trained_at_s = self._since_step_s - self._trained_at_s, self._since_step_s
+            self._longest_gap_s = max(self._longest_gap_s, gap_s)
+
+    @property
+    def seconds(self) -> float:
+        """The training since the last step, without its longest gap, which may be an evaluation."""
+        return self._trained_at_s - self._longest_gap_s
+
+    def are_hopeless(self) -> bool:
+        """Whether far more steps were skipped than a scaler needs, and values are still not finite.
+
+        It is False before the first step, because a restart would change nothing then.
+        """
+        if not self._steps_s or self.seconds < _HOPELESS_STEPS * min(self._steps_s):
+            return False
+        gradients = (local_tensor(x) for p in self._parameters if (x := p.grad) is not None)
+        return not math.isfinite(self._loss) or not all(x.sum().isfinite() for x in gradients)
+
+    def _is_overdue(self) -> bool:
+        due_s = _LOOK_AFTER_STEPS * min(self._steps_s) if self._steps_s else _LOOK_AFTER_START_S
+        return self._since_step_s >= due_s
+
+    def _has_trained(self) -> bool:
+        if self._was_training and self._model is not None and not self._model.training:
+            return False
+        gradients = [(id(x), x._version) for p in self._parameters if (x := p.grad) is not None]
+        before, self._signs = self._signs, (self._num_calls, gradients)
+        return before != self._signs
