@@ -10,6 +10,7 @@ from pathlib import Path
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -52,6 +53,7 @@ class LearnerOptions:
     snapshots: SnapshotDirectory | str | Path | Url | None = None
     stateful: Mapping[str, Stateful] | None = None
     labels: Mapping[str, str] | None = None
+    fingerprints: Mapping[str, str] | None = None
     join_timeout_s: float | None = 300.0
     exit_on_sigterm: bool = True
     security: Security | None = None
@@ -82,6 +84,7 @@ class LearnerOptions:
         for name in ("address", "metrics_address", "journal"):
             setattr(self, name, getattr(self, name) or getattr(client, name))
         check_connections(self.connections or 0)
+        self.fingerprints = _resolve_fingerprints(self.fingerprints or {}, client.fingerprints)
 
     def load_security(self) -> Security:
         """Returns ``security``, or reads the files that the variables name."""
@@ -100,3 +103,16 @@ class LearnerOptions:
         if self.is_local:  # The variables describe a fleet's storage.
             places = {name: place or "" for name, place in places.items()}
         return read_environment(environ, checkpoint_every_s=self.checkpoint_every_s, **places)
+
+
+def _resolve_fingerprints(given: Mapping[str, str], pairs: Sequence[str]) -> dict[str, str]:
+    """The variable wins, so that an operator can drop what an unchanged script states."""
+    stated = check_fingerprints(given)
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"DILOCO_FINGERPRINTS has {pair!r}; write NAME=TEXT"
+            )
+        stated[name] = value
+    return check_fingerprints({name: value for name, value in stated.items() if value})

@@ -117,6 +117,7 @@ class Session:
                 "host": socket.gethostname(),
                 **(options.labels or {}),
             },
+            fingerprints=dict(options.fingerprints or {}),
         )
         self._monitor = Monitor(
             options.journal, options.metrics_address, options.on_change, options.on_move

@@ -125,8 +125,8 @@ class ClientSettings(PassedSettings, SecuritySettings):
     )
     step_timeout_s: float = setting(
         0.0,
-        "seconds without progress after which a hung process exits with 75, so that it is "
-        "restarted; 0 never exits",
+        "seconds without progress after which a process that hangs, or that skips every step, "
+        "exits with 75, so that it is restarted; 0 never exits",
         Group.FAULTS,
         bounds=(0.0, 1e6),
     )
@@ -141,6 +141,11 @@ class ClientSettings(PassedSettings, SecuritySettings):
     )
     merged_buffers: tuple[str, ...] = setting(
         (), "names or patterns of the model's buffers that are averaged over the learners"
+    )
+    fingerprints: tuple[str, ...] = setting(
+        (),
+        "NAME=TEXT pairs, such as code=4f2a, that must equal the run's for the learner to join; "
+        "NAME= drops one that the script states",
     )
 
     @property

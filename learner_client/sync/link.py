@@ -22,6 +22,7 @@ class Identity:
         learner_id: stable id.
         run_id: the run to join. Empty accepts any run.
         labels: key-value metadata for operators.
+        fingerprints: texts by name, which the synchronizer compares with the run's.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
         export_names: the model's `ExportNames` as JSON, which a new run keeps.
     """
@@ -29,6 +30,7 @@ class Identity:
     learner_id: str
     run_id: str = ""
     labels: dict[str, str] = field(default_factory=dict)
+    fingerprints: dict[str, str] = field(default_factory=dict)
     frozen: tuple[FrozenTensor, ...] = ()
     export_names: str = ""
 

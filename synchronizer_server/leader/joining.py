@@ -21,12 +21,14 @@ from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
+from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import (
@@ -81,6 +83,7 @@ class JoinHandler:
         self._check_capacity = check_capacity
         self._lock = asyncio.Lock()
         self._frozen: FrozenWeights | None = None
+        self._fingerprints = Fingerprints(None)
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
         self.labels: dict[str, dict[str, str]] = {}
 
@@ -98,6 +101,7 @@ class JoinHandler:
         self._check_claim(claim_from(request.claim))
         if len(request.labels) > _MAX_LABELS:
             raise malformed(f"{len(request.labels)} labels, at most {_MAX_LABELS}")
+        check_fingerprints(request.fingerprints)
         protocol = self._agree(request)
         self._check_run(request)
         if request.relays_claim:
@@ -113,6 +117,7 @@ class JoinHandler:
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
+                self._fingerprints.add(request)
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
@@ -260,10 +265,12 @@ class JoinHandler:
                 lambda: layout_in(settings, tensors, request.layout_fingerprint)
             )
             self._check_fingerprint(request, layout)
-            await self._fix_layout(layout, frozen, request.export_names_json)
+            await self._fix_layout(layout, frozen, request)
             return shared
         if self._frozen is None:
-            self._frozen = FrozenWeights(await runner.submit(self._store.read_run))
+            description = await runner.submit(self._store.read_run)
+            self._frozen, self._fingerprints = FrozenWeights(description), Fingerprints(description)
+        self._fingerprints.check(request)
         has_merged = engine.clock_message().own_step > 0
         self._frozen.check(
             request.learner_id, trainable, frozen, engine.layout, has_merged=has_merged
@@ -288,14 +295,17 @@ class JoinHandler:
                 "on both sides",
             )
 
-    async def _fix_layout(self, layout: Layout, frozen: list[FrozenTensor], names: str) -> None:
-        engine = self._engine
+    async def _fix_layout(
+        self, layout: Layout, frozen: list[FrozenTensor], request: pb.JoinRequest
+    ) -> None:
+        engine, names = self._engine, request.export_names_json
         if self._check_snapshots is not None:
             await self._check_snapshots()
         self.origin.run_uid = self.origin.run_uid or new_uid()
         description: RunDescription = {
             UID_KEY: self.origin.run_uid,
             **describe_frozen(frozen),
+            **describe_fingerprints(request),
             **({EXPORT_NAMES_KEY: names} if names else {}),
             "layout": layout_description(layout),
         }

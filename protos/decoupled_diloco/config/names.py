@@ -43,11 +43,11 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     ),
     "learner": (
         "address", "check_batches", "checkpoint_every_s", "checkpoints", "command", "connections",
-        "data_cache_mb", "device", "drained_exit_code", "fail_if_ended_early", "http_insecure",
-        "insecure", "integration", "join_timeout_s", "journal", "learner_id", "learner_id_file",
-        "log_format", "merged_buffers", "metrics_address", "pace", "recover", "resume_from",
-        "run_dir", "run_id", "slow", "snapshots", "step_timeout_s", "stop_timeout_s", "threads",
-        "tls_ca", "tls_cert", "tls_key", "tls_pool", "token_file", "tracker",
+        "data_cache_mb", "device", "drained_exit_code", "fail_if_ended_early", "fingerprints",
+        "http_insecure", "insecure", "integration", "join_timeout_s", "journal", "learner_id",
+        "learner_id_file", "log_format", "merged_buffers", "metrics_address", "pace", "recover",
+        "resume_from", "run_dir", "run_id", "slow", "snapshots", "step_timeout_s", "stop_timeout_s",
+        "threads", "tls_ca", "tls_cert", "tls_key", "tls_pool", "token_file", "tracker",
     ),
     "evaluator": (
         "address", "device", "every", "insecure", "log_format", "max_tokens", "once", "run_dir",

@@ -147,6 +147,26 @@ class JoinRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class FingerprintsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     LEARNER_ID_FIELD_NUMBER: _builtins.int
@@ -168,6 +188,7 @@ class JoinRequest(_message.Message):
     PACKED_FIELD_NUMBER: _builtins.int
     RUN_UID_FIELD_NUMBER: _builtins.int
     EXPORT_NAMES_JSON_FIELD_NUMBER: _builtins.int
+    FINGERPRINTS_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -242,6 +263,12 @@ class JoinRequest(_message.Message):
         that hold their parts.
         """
 
+    @_builtins.property
+    def fingerprints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Texts by name, such as the digest of a tokenizer. The Join fails with DATA_MISMATCH if the run
+        has another text under one of these names.
+        """
+
     def __init__(
         self,
         *,
@@ -266,10 +293,11 @@ class JoinRequest(_message.Message):
         packed: _abc.Iterable[_builtins.bytes] | None = ...,
         run_uid: _builtins.str = ...,
         export_names_json: _builtins.str = ...,
+        fingerprints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -774,8 +802,8 @@ class Heartbeat(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     IDLE_SECONDS_FIELD_NUMBER: _builtins.int
     idle_seconds: _builtins.float
-    """Seconds since the training thread last stepped, ran a forward pass or was in an intended pause;
-    absent if the learner does not know.
+    """Seconds since the training thread last stepped, ran a forward pass or was in an intended pause.
+    If it has trained for longer without a step, that time. Absent if the learner does not know.
     """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
@@ -1107,7 +1135,7 @@ Global___Donate: _TypeAlias = Donate  # noqa: Y015
 
 @_typing.final
 class Quarantine(_message.Message):
-    """Leaves a learner out: its pushes were refused again and again, or its loss has diverged."""
+    """Leaves a learner out: its pushes were refused again and again, or they harm its peers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1117,9 +1145,9 @@ class Quarantine(_message.Message):
     reason: _builtins.str
     """Why; empty if the quarantine is over."""
     seconds: _builtins.float
-    """For how long; 0 with a reason means until its loss recovers."""
+    """For how long; 0 with a reason means until the leader gives it a trial."""
     usual_loss: _builtins.float
-    """The loss from which the learner diverged, if that is the reason."""
+    """The loss to which the learner must return, if it harms its peers."""
     def __init__(
         self,
         *,

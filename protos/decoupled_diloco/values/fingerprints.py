@@ -1,0 +1,32 @@
+"""Fingerprints: named texts, such as a tokenizer's digest, that all learners must state alike."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from decoupled_diloco.errors import Reason, UsageError
+
+FINGERPRINTS_KEY: Final = "fingerprints"
+"""Their key in a run's description."""
+
+_MAX_COUNT: Final = 16
+_MAX_CHARACTERS: Final = 256
+
+
+def check_fingerprints(fingerprints: object) -> dict[str, str]:
+    """Returns a copy of valid fingerprints. Raises UsageError CONFIG_INVALID for any others."""
+    if isinstance(fingerprints, Mapping) and len(fingerprints) <= _MAX_COUNT:
+        texts = (*fingerprints.keys(), *fingerprints.values())
+        if all(map(_is_short_text, texts)) and "" not in fingerprints:
+            return dict(fingerprints)
+    raise UsageError(
+        Reason.CONFIG_INVALID,
+        f"fingerprints must map at most {_MAX_COUNT} names to printable texts of at most "
+        f'{_MAX_CHARACTERS} characters, as in {{"tokenizer": "gpt2"}}; pass the hex digest of '
+        "anything else",
+    )
+
+
+def _is_short_text(value: object) -> bool:
+    return isinstance(value, str) and len(value) <= _MAX_CHARACTERS and value.isprintable()
