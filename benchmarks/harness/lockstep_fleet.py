@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-import numpy as np
 import torch
 
+from benchmarks.harness.sites import Site
 from benchmarks.paper.fused_step import FusedTrainee
 from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.kernels import Sum
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.outer import FragmentState
@@ -25,10 +26,11 @@ from learner_client.train.evaluate import evaluate
 from learner_client.train.setup import Setup
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.losses import LossJudge
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.leader.peers import PeerMonitor
+from synchronizer_server.stats.run_warnings import RunWarnings
 
 
 @dataclass(slots=True)
@@ -37,28 +39,45 @@ class Member:
 
     Attributes:
         applied_at: by fragment, the local step of its latest update.
-        reads_noise: True while it trains on random bytes.
+        site: how it trains.
     """
 
     trainee: FusedTrainee
     applied_at: list[int]
+    site: Site = field(default_factory=Site)
+    local_step: int = 0
     loss: float = 0.0
-    reads_noise: bool = False
+
+
+class _Warnings(RunWarnings):
+    """Collects the subjects of warnings, and logs nothing."""
+
+    def __init__(self) -> None:
+        self.subjects: set[str] = set()
+
+    def warn(self, reason: Reason, subject: str, message: str) -> None:
+        self.subjects.add(subject)
+
+    def resolve(self, reason: Reason, subject: str) -> None:
+        pass
 
 
 class LockstepFleet:
-    """A run in which an inner step takes one second, and a round takes no time.
+    """A run in which an ordinary inner step takes one second, and a round takes no time.
 
     Attributes:
-        is_guarded: if False, rounds are not damped and losses are not judged.
+        is_guarded: if False, rounds are not damped and learners are not judged.
         num_damped: rounds that were damped.
         quarantined: learners that were ever quarantined.
+        named: learners that were ever the subject of a warning.
     """
 
     def __init__(self, setup: Setup) -> None:
         self.setup, self.is_guarded = setup, True
         self.local_step = self.num_damped = 0
         self.quarantined: set[str] = set()
+        self._warnings = _Warnings()
+        self.named = self._warnings.subjects
         self._model, self._term = setup.build_model(), 0
         self._parameters = ModuleParameters(self._model)
         self._layout = layout = layout_in(setup.run, self._parameters.tensors)
@@ -97,7 +116,7 @@ class LockstepFleet:
             run, term=term, num_fragments=len(self.states), restored=restored, now=self.local_step
         )
         self._merger = Merger(self._layout, run, term)
-        self._judge = LossJudge(run.sync_interval, run.loss_tolerance)
+        self._peers = PeerMonitor(self._core.state, self._warnings, self._handle)
         for shard, name in enumerate(self.members):
             self._handle(ev.LearnerJoined(learner_id=name, incarnation=self._life, shard=shard))
             self._handle(ev.StreamOpened(learner_id=name, incarnation=self._life))
@@ -105,17 +124,15 @@ class LockstepFleet:
     def remove(self, name: str) -> None:
         """Ends a learner for good."""
         del self.members[name]
-        self._judge.pause(name)
         self._handle(ev.LearnerLeft(learner_id=name, incarnation=self._life, reason="preempted"))
 
     def train(self) -> None:
-        """Has every learner take an inner step, unknown to the leader."""
+        """Has every learner train for a second, unknown to the leader."""
         self.local_step += 1
         for member in self.members.values():
-            tokens = member.trainee.next_batch()
-            if member.reads_noise:
-                tokens = np.random.default_rng(self.local_step).integers(256, size=tokens.shape)
-            member.loss = member.trainee.learn(tokens, self.global_step)
+            for _ in range(member.site.speed):
+                member.local_step += 1
+                member.loss = member.site.train(member.trainee, self.global_step)
 
     def run_rounds(self, count: int) -> None:
         """Trains and reports until this many more rounds are published."""
@@ -126,25 +143,20 @@ class LockstepFleet:
                 report = ev.StepReported(
                     learner_id=name,
                     incarnation=self._life,
-                    local_step=self.local_step,
-                    num_steps=1,
-                    num_tokens=self._tokens_per_step,
+                    local_step=member.local_step,
+                    num_steps=member.site.speed,
+                    num_tokens=member.site.speed * self._tokens_per_step,
+                    loss=member.loss,
                 )
                 self._handle(report)
-                if self.is_guarded:
-                    self._judge_loss(name, member.loss)
-
-    def _judge_loss(self, name: str, loss: float) -> None:
-        before = self._judge.divergence(name)
-        self._judge.observe(name, loss)
-        if (divergence := self._judge.divergence(name)) != before:
-            self._handle(ev.LossJudged(learner_id=name, divergence=divergence))
+                if self.is_guarded and (learner := self._core.state.roster.find(name)):
+                    self._peers.on_step(learner)
 
     def apply(self, member: Member, fragment: int) -> None:
         """Overwrites a learner's fragment with the published copy."""
         published = torch.from_numpy(self.states[fragment].published)
         member.trainee.write_fragment(self._layout.fragments[fragment], published)
-        member.applied_at[fragment] = self.local_step
+        member.applied_at[fragment] = member.local_step
 
     def held_out_loss(self, max_tokens: int) -> float:
         """Measures the published model, in nats per token."""
@@ -168,6 +180,7 @@ class LockstepFleet:
             case fx.AcceptPush(key=key, weight=weight):
                 staged, momentum = self._staged.pop(key), self.states[key.fragment].momentum
                 self._merger.add(key.global_step, key.fragment, staged, weight, momentum=momentum)
+                self._peers.on_accepted(key, staged.sample)
             case fx.AnswerPush():
                 self._staged.pop(effect.key, None)
             case fx.MergeRound():
@@ -175,6 +188,7 @@ class LockstepFleet:
             case fx.PersistRound():
                 return [ev.RoundPersisted(global_step=effect.summary.global_step)]
             case fx.PublishRound():
+                self._peers.on_published(effect.summary, self._layout)
                 for member in self.members.values():
                     self.apply(member, effect.summary.fragment)
             case fx.QuarantineChanged():
@@ -186,12 +200,12 @@ class LockstepFleet:
         local = vector_of(member.trainee, self._layout, p).numpy()
         payload = get_codec(codec).encode(Sum(self.states[p].published - local))
         self._staged[key], norm = self._merger.decode(codec, payload, p)
-        num_steps = self.local_step - member.applied_at[p]
+        num_steps = member.local_step - member.applied_at[p]
         header = ev.PushOpened(
             key=key,
             term=self._term,
             base=self._versions[p],
-            local_step=self.local_step,
+            local_step=member.local_step,
             num_steps=num_steps,
             num_tokens=num_steps * self._tokens_per_step,
         )

@@ -183,21 +183,22 @@ static void backward(const Block *w, Block *dw, const Saved *s, const Vec *rotar
     norm_back(w->norm1, dw->norm1, &s->norm1, d.mixed, dx);
 }
 
-/* Returns the mean loss of `count` windows, [count, 17], and writes its gradient. */
-float gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens, int count) {
+/* Returns the mean loss of `count` windows, and writes its gradient. Both arrays are [count, 16]. */
+float gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens,
+               const int64_t *labels, int count) {
     Saved saved[LAYERS];
     _Alignas(64) Normed last;
     _Alignas(64) Vec x[2 * WIDTH], dy[2 * WIDTH], logits[2 * VOCAB];
     float loss = 0;
     memset(dw, 0, sizeof *dw);
-    for (int window = 0; window < count; window++, tokens += T + 1) {
+    for (int window = 0; window < count; window++, tokens += T, labels += T) {
         EACH(t, T) EACH(i, WIDTH) FLOATS(x)[i * T + t] = w->embedding[tokens[t] * WIDTH + i];
         EACH(i, LAYERS) forward(&w->blocks[i], &saved[i], rotary, x);
         norm(w->norm, x, &last);
         linear(w->embedding, last.output, logits, VOCAB, WIDTH, 0);
         softmax(logits, VOCAB, 1.f / (T * count));
-        EACH(t, T) loss -= logf(FLOATS(logits)[tokens[t + 1] * T + t] * (T * count));
-        EACH(t, T) FLOATS(logits)[tokens[t + 1] * T + t] -= 1.f / (T * count);
+        EACH(t, T) loss -= logf(FLOATS(logits)[labels[t] * T + t] * (T * count));
+        EACH(t, T) FLOATS(logits)[labels[t] * T + t] -= 1.f / (T * count);
         linear_back(w->embedding, dw->embedding, last.output, logits, dy, VOCAB, WIDTH);
         memset(x, 0, sizeof x);
         norm_back(w->norm, dw->norm, &last, dy, x);

@@ -51,7 +51,7 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
         source, path = Path(__file__).with_suffix(".c"), f"{folder}/step.so"
         subprocess.run([COMPILER, *flags, source, "-o", path, "-lm"], check=True)
         library = ctypes.CDLL(path)
-    library.gradient.argtypes = [ctypes.c_void_p] * 4 + [ctypes.c_int]
+    library.gradient.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int]
     library.gradient.restype = ctypes.c_float
     library.adamw.argtypes = [ctypes.c_void_p] * 5 + [ctypes.c_int] * 3 + [ctypes.c_float] * 4
     return library
@@ -135,7 +135,8 @@ class FusedTrainee:
     def step(self, global_step: int) -> int:
         """See `Trainee`."""
         tokens = self.next_batch()
-        self.learn(tokens, global_step)
+        self.backward(tokens[:, :-1], tokens[:, 1:])
+        self.descend(global_step)
         return len(tokens) * _LENGTH
 
     def next_batch(self) -> Array:
@@ -145,11 +146,15 @@ class FusedTrainee:
         batches.position += 1
         return tokens
 
-    def learn(self, tokens: Array, global_step: int) -> float:
-        """Takes a step on contiguous int64 [batch, 17], and returns the loss before it."""
+    def backward(self, inputs: Array, labels: Array) -> tuple[float, Array]:
+        """Returns the loss on two arrays [batch, 16], and the gradient that `descend` will use."""
+        arrays = [np.ascontiguousarray(x, dtype=np.int64) for x in (inputs, labels)]
+        batch = self._rotary.data_ptr(), *(x.ctypes.data for x in arrays), len(inputs)
+        return self._library.gradient(*self._pointers[:2], *batch), self._state[1]
+
+    def descend(self, global_step: int) -> None:
+        """Takes the optimizer's step."""
         settings = self._setup.trainer
-        inputs = self._rotary.data_ptr(), tokens.ctypes.data, len(tokens)
-        loss: float = self._library.gradient(*self._pointers[:2], *inputs)
         weights, gradient, first = self._state[:3]
         norm = math.sqrt(gradient @ gradient) + 1e-6
         clip = min((settings.gradient_clip or math.inf) / norm, 1.0)
@@ -164,7 +169,6 @@ class FusedTrainee:
             first[places] = momentum = fresh + mu * first[places]
             update = 0.2 * math.sqrt(places.shape[2]) * _orthogonalized(fresh + mu * momentum)
             weights[places] = (1 - rate * settings.weight_decay) * weights[places] - rate * update
-        return loss
 
     def _parts(self, fragment: Fragment) -> list[Array]:
         return [

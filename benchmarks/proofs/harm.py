@@ -1,11 +1,13 @@
 """Measures what faults do to the held-out loss of `micro`, with and without their remedies.
 
-Each fault strikes a fork of a fleet that has trained for 50 syncs at a constant rate.
+Each fault strikes a fork of a fleet that has trained for 50 syncs at a constant rate. A second
+table shows how sick and healthy sites are judged.
 benchmarks/README.md describes the method. It needs a C compiler.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import multiprocessing
@@ -17,13 +19,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 import torch
 
 from benchmarks.harness.lockstep_fleet import LockstepFleet
 from benchmarks.harness.output import SEEDS
+from benchmarks.harness.site_trials import Trial, site_report, try_sites
+from benchmarks.harness.sites import Site, random_bytes
 from benchmarks.paper.training import SEQUENCE_LENGTH
 from benchmarks.quality.__main__ import write_corpora
 from benchmarks.quality.report import table_of
@@ -57,6 +61,7 @@ CELLS: Final = (
     *(Cell(x, SEEDS[0], count) for count in (4, 8) for x in _OUTER_RATES),
     *(Cell(x, seed) for seed in SEEDS[1:] for x in _OUTER_RATES),
 )
+SITE_CELLS: Final = tuple(Cell("nesterov", seed) for seed in SEEDS)
 
 
 class Harm(NamedTuple):
@@ -114,7 +119,7 @@ def _shrink(fleet: LockstepFleet) -> None:
 
 
 def _read_noise(fleet: LockstepFleet) -> None:
-    fleet.members["learner-0"].reads_noise = True
+    fleet.members["learner-0"].site = Site(batch=random_bytes)
 
 
 def _load_checkpoint(fleet: LockstepFleet) -> None:
@@ -187,16 +192,21 @@ def measure(cell: Cell, corpus: Corpus) -> Iterator[Harm]:
         yield Harm(fault, fork.is_guarded, rise, excess, fork.num_damped, len(fork.quarantined))
 
 
-def _measure_once(data: Path, folder: Path, deadline: float, cell: Cell) -> list[Harm]:
-    """Returns the stored results of a cell, or else measures it if there is still time."""
-    path = folder / f"{cell.optimizer}-{cell.num_learners}-{cell.seed}.json"
+def _measure_once(
+    data: Path, folder: Path, deadline: float, kind: str, cell: Cell
+) -> list[list[Any]]:
+    """Returns the stored ``sites`` or ``faults`` of a cell, or measures them if there is time."""
+    path = folder / f"{kind}-{cell.optimizer}-{cell.num_learners}-{cell.seed}.json"
     if not path.exists():
         if time.time() > deadline:
             return []
         torch.set_num_threads(1)
-        text = json.dumps(list(measure(cell, open_corpus(data))))
+        corpus = open_corpus(data)
+        found = try_sites(fleet_for(cell, corpus)) if kind == "sites" else measure(cell, corpus)
+        text = json.dumps(list(found))
         write_atomically(path, lambda temporary: temporary.write_text(text, encoding="utf-8"))
-    return [Harm(*x) for x in json.loads(path.read_text(encoding="utf-8"))]
+    rows: list[list[Any]] = json.loads(path.read_text(encoding="utf-8"))
+    return rows
 
 
 def _line(optimizer: str, fault: str, harms: Sequence[Harm]) -> dict[str, str]:
@@ -248,13 +258,21 @@ def main(results: Path | None, minutes: float, jobs: int) -> None:
         data, folder = write_corpora(Path(scratch), ())[DENSE].folder, results or Path(scratch)
         folder.mkdir(parents=True, exist_ok=True)
         work = partial(_measure_once, data, folder, time.time() + 60 * minutes)
-        found = {cell: x for cell, x in zip(CELLS, pool.map(work, CELLS), strict=True) if x}
+        of_sites = pool.map(partial(work, "sites"), SITE_CELLS)
+        of_faults = pool.map(partial(work, "faults"), CELLS)
+        sites = [[Trial(*row) for row in x] for x in of_sites if x]
+        found = {c: [Harm(*row) for row in x] for c, x in zip(CELLS, of_faults, strict=True) if x}
+    trials = list(itertools.chain(*sites))
     if found:
         print(report(found))
-    if len(found) < len(CELLS):
-        sys.exit(f"{len(found)} of {len(CELLS)} cells are done; --results keeps and resumes them")
+    if trials:
+        print(site_report(trials))
+    if (done := len(found) + len(sites)) < (total := len(CELLS) + len(SITE_CELLS)):
+        sys.exit(f"{done} of {total} cells are done; --results keeps and resumes them")
     if not all(x.holds for harms in found.values() for x in harms):
         sys.exit("a fault harmed the model beyond its bound")
+    if not all(x.holds for x in trials):
+        sys.exit("a site was judged wrongly")
 
 
 if __name__ == "__main__":

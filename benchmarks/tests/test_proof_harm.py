@@ -4,6 +4,7 @@ import argparse
 
 import pytest
 
+from benchmarks.harness.site_trials import Trial, site_report
 from benchmarks.proofs.harm import Cell, H, Harm, P, fleet_for, report
 from learner_client.train.corpus import open_corpus, write_corpus
 from learner_client.train.tokenizer import ByteTokenizer
@@ -51,3 +52,20 @@ def test_one_seed_beyond_a_bound_fails_its_line(change):
     results = {Cell("isoloco", 0): [good]}
     assert "FAILS" not in report(results)
     assert "FAILS" in report(results | {Cell("isoloco", 1): [good._replace(**change)]})
+
+
+@pytest.mark.parametrize(
+    ("site", "change", "verdict"),
+    [
+        ("prose", {"excluded_at": 9}, "FAILS"),
+        ("prose", {"num_blamed": 1}, "FAILS"),
+        ("random labels", {"named_at": 6}, "FAILS"),
+        ("noisy gradients", {"named_at": 0}, "FAILS"),
+        ("another tokenizer", {"named_at": 0}, "misses the aim"),
+        ("random labels", {"excess": 0.021}, "misses the aim"),
+    ],
+)
+def test_one_misjudged_site_changes_its_verdict(site, change, verdict):
+    good = Trial(site, 5, 0, 0, 0, excess=0.02, unguarded_excess=0.1)
+    assert site_report([good]).rstrip().endswith("| holds |")
+    assert verdict in site_report([good, good._replace(**change)])

@@ -210,8 +210,8 @@ class RunSettings:
     )
     loss_tolerance: float = setting(
         0.3,
-        "quarantine a learner whose loss rises by more than this share of its usual level while "
-        "that of its peers does not; 0 disables",
+        "warn of a learner whose loss rises alone by more than this share, and quarantine a "
+        "harmful one only if its loss is that far above its peers'; 0 disables both",
         Group.FAULTS,
         bounds=(0.0, 1000.0),
         since="0.3.0",

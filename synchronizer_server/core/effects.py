@@ -293,7 +293,7 @@ class QuarantineChanged(Effect):
 
     Attributes:
         reason: human-readable cause; empty when the quarantine ends.
-        seconds: duration of the quarantine; 0 if it lasts until the learner's loss recovers.
+        seconds: duration of the quarantine; 0 if it lasts until the next `LossJudged`.
     """
 
     learner_id: str

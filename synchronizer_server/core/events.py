@@ -131,10 +131,10 @@ class StepReported(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossJudged(Event):
-    """A learner's loss has diverged from its peers', or is healthy again.
+    """A learner whose loss is far above its peers' was found to harm them, or gets a trial.
 
     Attributes:
-        divergence: human-readable evidence; empty once the loss is healthy.
+        divergence: human-readable evidence; empty when the trial begins.
     """
 
     learner_id: str

@@ -4,7 +4,7 @@ One step's loss is noisy, so each learner's reports are cut into windows, and a 
 its *level*. Sites with different data have different levels, so a learner is first compared with
 its own history. Its peers then decide whether a rise is the learner's or the fleet's.
 
-A learner whose loss is high from its first report cannot be told from a site with harder data.
+A site that moves on to harder data diverges too, so this is only ever a warning. See `peers`.
 """
 
 from __future__ import annotations
@@ -199,23 +199,9 @@ class LossJudge:
             self._risen.discard(learner_id)
 
     def divergence(self, learner_id: str) -> str:
-        """Why the learner should be left out of the merges; empty while it is healthy."""
+        """How the learner's loss has risen alone; empty while it has not."""
         history = self._histories.get(learner_id)
         return "" if history is None else history.divergence
-
-    def diverged_from(self, learner_id: str) -> float | None:
-        """The usual level of a diverged learner; None while it is healthy."""
-        history = self._histories.get(learner_id)
-        if history is None or not history.divergence:
-            return None
-        return history.windows[-1].usual if history.windows else history.usual_levels[-1]
-
-    def inherit(self, learner_id: str, usual: float) -> None:
-        """Takes over an earlier judge's `diverged_from`, unless this one knows the learner."""
-        if self._tolerance > 0 and learner_id not in self._histories and abs(usual) <= _MAX_LOSS:
-            history = self._histories[learner_id] = _History()
-            history.usual_levels.append(usual)
-            history.divergence = f"its loss rose from {usual:.3g} under an earlier leader"
 
     def spike(self) -> Spike | None:
         """The spike that most learners report now, if there is one. Diverged ones do not count."""

@@ -315,7 +315,7 @@ class PushHandler:
             self._set_quarantine(learner.learner_id, detail, seconds)
 
     def on_loss_judged(self, learner_id: str, divergence: str) -> None:
-        """Quarantines a learner whose loss diverged, or releases it if ``divergence`` is empty."""
+        """Quarantines a learner that harms its peers, or releases it if ``divergence`` is empty."""
         if divergence:
             self.state.quarantine.hold(learner_id)
             self._set_quarantine(learner_id, f"{Reason.LOSS_DIVERGED}: {divergence}")

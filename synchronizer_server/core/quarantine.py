@@ -1,4 +1,4 @@
-"""Quarantine: temporarily excludes a learner whose pushes keep failing or whose loss diverged.
+"""Quarantine: temporarily excludes a learner whose pushes keep failing or harm its peers.
 
 Only consecutive failures count, and only those caused by the learner: invalid content and pushes
 that never arrive. A late push, a declined pull or an older base is normal in a healthy fleet.

@@ -16,7 +16,7 @@ import numpy as np
 
 from decoupled_diloco import memory
 from decoupled_diloco.codecs import Codec, Payload, codec_in_force, get_codec
-from decoupled_diloco.kernels import Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
+from decoupled_diloco.kernels import Coded, Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Layout, Role, Share
 from decoupled_diloco.outer import FragmentState, OuterOptimizer, OuterSettings, OuterStep, Push
 from decoupled_diloco.outer.measuring import Measuring, locally, measured
@@ -26,6 +26,7 @@ from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of
 from decoupled_diloco.values.versions import DIGEST_BYTES, Version
 from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
+from synchronizer_server.merge.samples import sample_of
 from synchronizer_server.merge.units import Granularity, units_of
 from synchronizer_server.merge.validate import check_norm
 
@@ -43,10 +44,12 @@ class Staged(NamedTuple):
     Attributes:
         vector: its n elements, still in wire format.
         norms: the norms of its units, fp64 [units]; None if they are not known.
+        sample: see `sample_of`; None if it was not taken.
     """
 
     vector: Vector
     norms: Doubles | None = None
+    sample: Floats | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -132,12 +135,17 @@ class Merger:
         """
         vector, squares = self.measure(codec, payload, fragment)
         norms = self.norms(fragment, squares)
-        return Staged(vector, norms), self.check(norms)
+        return Staged(vector, norms, self.sample(vector, fragment)), self.check(norms)
 
-    def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Vector, Doubles]:
+    def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Coded, Doubles]:
         """Returns the vector in a payload and its `Sum.squares`. Raises as `Codec.view`."""
         vector = get_codec(codec).view(payload, self.num_elements(fragment))
         return vector, Sum(vector, units=self._merging(fragment)[0]).squares()
+
+    def sample(self, vector: Coded, fragment: int) -> Floats:
+        """Returns `sample_of` a push, or of this shard's range of it."""
+        size = self._layout.fragments[fragment].num_elements
+        return sample_of(vector, self._bounds(fragment)[0], size)
 
     def norms(self, fragment: int, squares: Doubles) -> Doubles:
         """Returns the norms of a push's units from the squares of the whole push."""

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from decoupled_diloco.codecs import Stager
+from decoupled_diloco.kernels import Floats
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
@@ -24,6 +25,7 @@ class PendingPush:
         encoding: the encoding that its header announces.
         stager: the received bytes in wire format; None until the core admits the push.
         vector: the validated payload; None until it is complete.
+        sample_of_ranges: with shards, the `sample` that they took.
         frozen: indices of the pieces that its header states to be frozen.
         room: completes when its bytes are reserved; None until it asks for room.
         streams: counts the streams that carried it; only the newest may add bytes.
@@ -36,6 +38,7 @@ class PendingPush:
     encoding: types_pb2.Encoding
     stager: Stager | None = None
     vector: Staged | None = None
+    sample_of_ranges: Floats | None = None
     frozen: frozenset[int] = frozenset()
     room: asyncio.Future[None] | None = None
     streams: int = 0
@@ -49,6 +52,11 @@ class PendingPush:
     def room_bytes(self) -> int:
         """The staging room that it takes in each process that holds it."""
         return self.encoding.payload_bytes // self.num_holders
+
+    @property
+    def sample(self) -> Floats | None:
+        """The sampled elements of a validated push; None if a shard is too old to send them."""
+        return self.sample_of_ranges if self.vector is None else self.vector.sample
 
     def settle(self, response: pb.PushResponse) -> None:
         """Answers the push and frees its payload. The first answer is kept."""

@@ -275,6 +275,8 @@ class Engine:
 
     def _publish(self, effect: fx.PublishRound) -> None:
         self.rounds.publish(effect)
+        assert self.layout is not None, "a round needs the layout"
+        self.health.peers.on_published(effect.summary, self.layout)
         self.health.on_published(effect.summary)
         if effect.summary.rolled_back:
             fragment = effect.summary.fragment
@@ -377,7 +379,7 @@ class Engine:
             self.send(stream, notice)
 
     def _quarantine_notice(self, learner_id: str, reason: str, seconds: float) -> pb.ReportResponse:
-        usual = self.health.losses.diverged_from(learner_id)
+        usual = self.health.peers.peer_loss_of(learner_id)
         notice = pb.Quarantine(reason=reason, seconds=seconds, usual_loss=usual)
         return pb.ReportResponse(quarantine=notice)
 
@@ -415,6 +417,7 @@ class Engine:
         transfer = self.pending_pushes.drop(key)
         assert transfer is not None, "only staged pushes are accepted"
         self.rounds.frozen.on_accepted(key, transfer.frozen)
+        self.health.peers.on_accepted(key, transfer.sample)
         base, age = None, 0
         if effect.rebase:
             header = self.core.state.round(key.global_step)

@@ -1,4 +1,4 @@
-"""Watches the health of the training: diverged and stalled learners, and loss spikes.
+"""Watches the health of the training: harmful, diverged and stalled learners, and loss spikes.
 
 The core learns only the verdicts, as events. A tape therefore replays whatever the judge's rules.
 """
@@ -18,6 +18,7 @@ from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.stalls import StallDetector
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.mistakes import MistakeMonitor
+from synchronizer_server.leader.peers import PeerMonitor
 
 _FLEET: Final = "fleet"
 _MAX_NAMED_FAULTS: Final = 3
@@ -39,19 +40,19 @@ class HealthMonitor:
         handle: feeds an event to the engine.
 
     Attributes:
-        losses: knows which learners have diverged.
+        peers: compares the learners, and quarantines the harmful ones.
         stalls: knows which learners are stalled.
     """
 
     def __init__(self, deps: Dependencies, handle: Callable[[ev.Event], object]) -> None:
         settings = deps.settings
         self.stalls = StallDetector(settings.stall_after_s)
-        self.losses = LossJudge(settings.sync_interval, settings.loss_tolerance)
+        self._losses = LossJudge(settings.sync_interval, settings.loss_tolerance)
         self._state = deps.core.state
         self._warnings = deps.warnings
         self._mistakes = MistakeMonitor(self._state, self._warnings)
+        self.peers = PeerMonitor(self._state, self._warnings, handle)
         self._journal = deps.journal
-        self._handle = handle
         self._diverged: set[str] = set()
         self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
         self._absent_since: dict[str, int] = {}
@@ -69,8 +70,9 @@ class HealthMonitor:
         if signals is not None:
             self._mistakes.on_step(learner, signals)
         if event.loss is not None:
-            self.losses.observe(name, event.loss)
-        self._apply_verdict(learner)
+            self._losses.observe(name, event.loss)
+        self._report_divergence(name)
+        self.peers.on_step(learner)
 
     def on_heartbeat(self, event: ev.Heard, idle_s: float) -> None:
         """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
@@ -89,9 +91,10 @@ class HealthMonitor:
         name, state = change.learner_id, LearnerState(change.state)
         self._mistakes.on_learner_changed(change)
         self.stalls.forget(name)
-        self.losses.pause(name)
+        self._losses.pause(name)
         if state is LearnerState.DRAINED:
-            self.losses.forget(name)  # the operator's way to accept a site's new data
+            self._losses.forget(name)  # the operator's way to accept a site's new data
+            self.peers.on_drained(name)
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
             self._note_fault(f"{name} left")
@@ -117,12 +120,12 @@ class HealthMonitor:
             self._note_fault(f"fragment {summary.fragment} was rolled back")
         if not self._faults and self._syncs_since(0) < _WARM_UP_SYNCS:
             return
-        if (spike := self.losses.spike()) is not None:
+        if (spike := self._losses.spike()) is not None:
             if self._spike is None or self._syncs_since(self._spike_seen_step) > _FAULT_SYNCS:
                 self._spike = spike
                 self._warn_of_spike(spike)
             self._spike_seen_step = state.committed
-        elif self._spike is not None and self.losses.is_over(self._spike):
+        elif self._spike is not None and self._losses.is_over(self._spike):
             self._spike = None
             self._warnings.resolve(Reason.LOSS_SPIKE, _FLEET)
 
@@ -132,43 +135,31 @@ class HealthMonitor:
         learner = state.roster.current(event.learner_id, event.incarnation)
         return learner if learner and learner.live and state.seeded and not state.complete else None
 
-    def _apply_verdict(self, learner: Learner) -> None:
-        state, name = self._state, learner.learner_id
-        divergence = self.losses.divergence(name)
-        if not divergence:
-            if name in self._diverged:
-                self._diverged.remove(name)
-                self._handle(ev.LossJudged(learner_id=name, divergence=""))
-                self._warnings.resolve(Reason.LOSS_DIVERGED, name)
-            return
-        if state.quarantine.is_held(name):
-            return
-        # The verdict is statistical, so it alone never stops the merging.
-        if len(state.roster.taking_part()) - learner.takes_part >= state.quorum:
-            self._handle(ev.LossJudged(learner_id=name, divergence=divergence))
-            outcome = "It is quarantined until its loss recovers"
-        elif name in self._diverged:
-            return
-        else:
-            outcome = "It is still merged, because the quorum needs it; see `diloco quorum`"
-        self._diverged.add(name)
-        self._note_fault(f"{name} diverged")
-        self._warnings.warn(
-            Reason.LOSS_DIVERGED,
-            name,
-            f"{divergence}. {outcome}. Check its data and hardware. If its data changed on "
-            "purpose, drain it and start it again, or raise loss_tolerance",
-        )
+    def _report_divergence(self, name: str) -> None:
+        divergence = self._losses.divergence(name)
+        if name in self._diverged and not divergence:
+            self._diverged.remove(name)
+            self._warnings.resolve(Reason.LOSS_DIVERGED, name)
+        elif name not in self._diverged and divergence:
+            self._diverged.add(name)
+            self._note_fault(f"{name} diverged")
+            self._warnings.warn(
+                Reason.LOSS_DIVERGED,
+                name,
+                f"{divergence}. It is merged unless its pushes harm its peers. Check its data and "
+                "hardware, unless its data changed on purpose",
+            )
 
     def _warn_of_stall(self, learner: Learner) -> None:
         name = learner.learner_id
-        self.losses.pause(name)
+        self._losses.pause(name)
         self._warnings.warn(
             Reason.STALLED,
             name,
             "it sends heartbeats, but has not stepped for "
-            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. See the thread stacks in its "
-            "log and restart it, or put an intended pause inside `with learner.paused():`",
+            f"{self.stalls.stalled_s(name, self._state.now):.0f} s. It hangs, or it skips every "
+            "step, as after an overflow; its log says which. Restart it, or put an intended pause "
+            "inside `with learner.paused():`",
         )
 
     def _warn_of_spike(self, spike: Spike) -> None:

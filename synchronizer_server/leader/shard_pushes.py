@@ -28,6 +28,7 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import check_encoding, seed_deadline
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.merge.samples import sample_size
 from synchronizer_server.shards.group import Group, Prepared, RangedPush
 from synchronizer_server.shards.links import ShardLink
 from synchronizer_server.shards.transfer import response_of
@@ -110,6 +111,8 @@ class ShardPushes:
             )
         else:
             event = ev.PushStaged(key=key, norm=norm)
+            if len(push.sample) == 4 * sample_size(merger.num_elements(key.fragment)):
+                transfer.sample_of_ranges = np.frombuffer(push.sample, np.float32)
         # If the push was answered meanwhile, its key may already belong to a later push.
         if not transfer.answer.done():
             self._handle(event)

@@ -33,7 +33,7 @@ async def report(
         stream = engine.open_stream(hello.learner_id, incarnation, ReporterSupport.of(hello))
         engine.snapshots.on_clock(hello.learner_id, incarnation, hello.clock)
         if hello.HasField("usual_loss"):
-            engine.health.losses.inherit(hello.learner_id, hello.usual_loss)
+            engine.health.peers.inherit(hello.learner_id, hello.usual_loss)
         reader = asyncio.ensure_future(_read(engine, stream, requests))
         try:
             async for message in stream.messages():

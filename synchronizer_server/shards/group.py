@@ -191,6 +191,7 @@ class RangedPush:
         on_progress: called with the bytes that have arrived at all shards together.
         staged_bytes: by shard, the bytes that have arrived.
         squares: the squares of the whole push, once it is validated.
+        sample: its sampled elements likewise, without those of shards before release 0.4.0.
     """
 
     fragment: int
@@ -199,6 +200,7 @@ class RangedPush:
     results: dict[int, Result] = field(default_factory=dict)
     staged_bytes: dict[int, int] = field(default_factory=dict)
     squares: bytes = b""
+    sample: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,10 +389,11 @@ class Group:
         return push
 
     async def validate(self, push: RangedPush) -> None:
-        """Waits until all ranges have arrived and are valid, and sets the push's ``squares``."""
+        """Waits until all ranges are there and valid, and sets ``squares`` and ``sample``."""
         for result in asyncio.as_completed(push.results.values()):
             checked(await result)
         push.squares = b"".join(x.result().squares.values for x in push.results.values())
+        push.sample = b"".join(x.result().sample for x in push.results.values())
 
     def forget(self, push: RangedPush) -> None:
         """Frees a push, unless it has been used."""

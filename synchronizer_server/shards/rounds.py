@@ -131,9 +131,15 @@ class Rounds:
             decode = partial(self._merger.decode_seed, payload, key.fragment)
             expected.vector = await self._runner.submit(decode)
             return pb.ControlResponse()
-        measure = partial(self._merger.measure, codec, payload, key.fragment)
-        expected.vector, squares = await self._runner.submit(measure)
-        return pb.ControlResponse(squares=pb.Squares(values=squares.tobytes()))
+
+        def measure() -> tuple[Vector, Doubles, Floats]:
+            vector, squares = self._merger.measure(codec, payload, key.fragment)
+            return vector, squares, self._merger.sample(vector, key.fragment)
+
+        expected.vector, squares, sample = await self._runner.submit(measure)
+        return pb.ControlResponse(
+            squares=pb.Squares(values=squares.tobytes()), sample=sample.tobytes()
+        )
 
     def _take(self, number: int) -> _Expected:
         expected = self._expected.pop(number)

@@ -1,11 +1,13 @@
-"""Over gRPC: diverged and stalled learners, spikes and learners' warnings reach the operator."""
+"""Over gRPC: sick and stalled learners, spikes and learners' warnings reach the operator."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 
 import pytest
+import torch
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2
@@ -25,6 +27,9 @@ from tests.support.synchronizer.fake_learner import (
 
 pytestmark = pytest.mark.asyncio
 
+REQUEST_IDS = itertools.count()
+PAIR = make_settings(num_learners=2, quorum=2)
+
 
 async def report_losses(fleet, losses, num_steps):
     """Lets each learner report its loss, in lockstep."""
@@ -35,11 +40,31 @@ async def report_losses(fleet, losses, num_steps):
         await until(lambda: all(find(x.learner_id).local_step == x.local_step for x in losses))
 
 
-async def diverge(fleet):
-    good, bad = await fleet.seeded("good", "bad")
-    await report_losses(fleet, {good: 2.4, bad: 2.4}, 52)
-    await report_losses(fleet, {good: 2.4, bad: 41.0}, 24)
-    return good, bad
+async def merge(fleet, losses, num_rounds, *, opposed=None):
+    """Runs rounds of all these learners, whose pushes agree except for that of ``opposed``."""
+    await set_quorum(fleet, len(losses))
+    for _ in range(num_rounds):
+        await report_losses(fleet, losses, 1)
+        for learner in losses:
+            pull = await learner.expect("pull")
+            vector = torch.full((learner.num_elements(pull.fragment),), 0.01)
+            await learner.push(pull, -vector if learner is opposed else vector)
+        await fleet.committed_is(pull.global_step)
+
+
+async def set_quorum(fleet, quorum):
+    request = admin_pb2.SetQuorumRequest(request_id=str(next(REQUEST_IDS)), quorum=quorum)
+    await fleet.admin.SetQuorum(request)
+
+
+async def convict(fleet, good, bad, loss=6.0):
+    """Gathers two periods of evidence, and then lets the quorum do without the learner."""
+    await merge(fleet, {good: 2.4, bad: loss}, 16, opposed=bad)
+    assert taking_part(fleet) == ["bad", "good"]
+    await set_quorum(fleet, 1)
+    await report_losses(fleet, {bad: loss}, 1)
+    assert taking_part(fleet) == ["good"]
+    return await bad.expect("quarantine")
 
 
 async def warnings_of(fleet):
@@ -59,29 +84,76 @@ def metrics_of(fleet):
     return Metrics(source).collect()()[0].decode()
 
 
-async def test_diverged_learner_is_quarantined_through_a_restart_until_it_recovers():
+async def test_learner_whose_loss_rises_alone_is_named_and_still_merged():
     async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
-        good, bad = await diverge(fleet)
-        reason = (await bad.expect("quarantine")).reason
-        assert re.match(r"LOSS_DIVERGED\D*2\.4\D*41\b", reason)
-        assert taking_part(fleet) == ["good"]
-        assert not any("bad" in x.pending for x in (await fleet.status()).rounds)
-        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]
-        bad = await rejoin(fleet, bad)
-        assert (await bad.expect("quarantine")).reason == reason
-        await report_losses(fleet, {good: 2.4, bad: 2.4}, 40)
-        assert not (await bad.expect("quarantine")).reason
+        good, bad = await fleet.seeded("good", "bad")
+        await report_losses(fleet, {good: 2.4, bad: 2.4}, 52)
+        await report_losses(fleet, {good: 2.4, bad: 41.0}, 24)
         assert taking_part(fleet) == ["bad", "good"]
+        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]
+        await report_losses(fleet, {good: 2.4, bad: 2.4}, 40)
         assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", True)]
 
 
-async def test_new_leader_keeps_the_quarantine_of_a_diverged_learner():
-    settings = make_settings(num_learners=2, quorum=1)
-    async with serving(settings=settings) as fleet:
-        _, bad = await diverge(fleet)
-        usual = (await bad.expect("quarantine")).usual_loss
+async def test_learner_that_differs_is_named_once_and_still_merged():
+    async with serving(settings=make_settings(quorum=3)) as fleet:
+        a, b, c = await fleet.seeded("a", "b", "c")
+        await merge(fleet, {a: 2.4, b: 2.4, c: 0.2}, 24, opposed=c)
+        [warning] = (await fleet.status()).warnings
+        assert (warning.reason, warning.subject, warning.count) == ("LEARNER_DIFFERS", "c", 1)
+        assert mentions(warning.message, 0.2, 2.4, "cosine -1.00")
+        await merge(fleet, {a: 2.4, b: 2.4, c: 2.4}, 16)
+        assert ("LEARNER_DIFFERS", "c", True) in await warnings_of(fleet)
+
+
+async def test_harmful_learner_is_quarantined_through_a_restart_until_it_recovers():
+    async with serving(settings=PAIR) as fleet:
+        good, bad = await fleet.seeded("good", "bad")
+        reason = (await convict(fleet, good, bad)).reason
+        assert re.match(r"LOSS_DIVERGED\D*6\D*2\.4\b.*undo", reason)
+        assert not any("bad" in x.pending for x in (await fleet.status()).rounds)
+        assert ("QUARANTINED", "bad", False) in await warnings_of(fleet)
+        bad = await rejoin(fleet, bad)
+        assert (await bad.expect("quarantine")).reason == reason
+        await report_losses(fleet, {bad: 2.4}, 12)
+        assert not (await bad.expect("quarantine")).reason
+        assert taking_part(fleet) == ["bad", "good"]
+        assert ("QUARANTINED", "bad", True) in await warnings_of(fleet)
+
+
+async def test_failed_trial_doubles_the_quarantine():
+    async with serving(settings=PAIR) as fleet:
+        good, bad = await fleet.seeded("good", "bad")
+        await convict(fleet, good, bad)
+        await merge(fleet, {good: 2.4}, 31)
+        await report_losses(fleet, {bad: 6.0}, 1)
+        assert taking_part(fleet) == ["good"]
+        await merge(fleet, {good: 2.4}, 1)
+        await set_quorum(fleet, 2)
+        await report_losses(fleet, {bad: 6.0}, 1)
+        await convict(fleet, good, bad)
+        assert "16 syncs" in (await fleet.status()).warnings[-1].message
+
+
+async def test_learner_with_a_hopeless_loss_gets_no_trial_until_it_is_drained():
+    async with serving(settings=PAIR) as fleet:
+        good, bad = await fleet.seeded("good", "bad")
+        await convict(fleet, good, bad, 41.0)
+        await merge(fleet, {good: 2.4}, 33)
+        await report_losses(fleet, {bad: 41.0}, 1)
+        assert taking_part(fleet) == ["good"]
+        incarnation = fleet.engine.core.state.roster.find("bad").incarnation
+        fleet.engine.handle(ev.LearnerDrained(learner_id="bad", reason="new data"))
+        fleet.engine.handle(ev.LearnerLeft(learner_id="bad", incarnation=incarnation, reason=""))
+        await report_losses(fleet, {await rejoin(fleet, bad): 41.0}, 2)
+        assert taking_part(fleet) == ["bad", "good"]
+
+
+async def test_new_leader_keeps_the_quarantine_of_a_harmful_learner():
+    async with serving(settings=PAIR) as fleet:
+        usual = (await convict(fleet, *await fleet.seeded("good", "bad"))).usual_loss
     assert usual == 2.4
-    async with serving(settings=settings) as fleet:
+    async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
         (good,) = await fleet.seeded("good")
         bad = FakeLearner(fleet, "bad")
         await bad.join()
@@ -93,24 +165,14 @@ async def test_new_leader_keeps_the_quarantine_of_a_diverged_learner():
         assert taking_part(fleet) == ["bad", "good"]
 
 
-async def test_diverged_learner_is_merged_while_the_quorum_needs_it():
-    async with serving(settings=make_settings(num_learners=2, quorum=2)) as fleet:
-        _, bad = await diverge(fleet)
+async def test_harmful_learner_is_merged_while_the_quorum_needs_it():
+    async with serving(settings=PAIR) as fleet:
+        good, bad = await fleet.seeded("good", "bad")
+        await merge(fleet, {good: 2.4, bad: 41.0}, 26, opposed=bad)
         assert taking_part(fleet) == ["bad", "good"]
-        assert await warnings_of(fleet) == [("LOSS_DIVERGED", "bad", False)]
-        await fleet.admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=1))
-        await report_losses(fleet, {bad: 41.0}, 1)
-        assert taking_part(fleet) == ["good"]
-
-
-async def test_drain_and_restart_accept_a_new_level():
-    async with serving(settings=make_settings(num_learners=2, quorum=1)) as fleet:
-        good, bad = await diverge(fleet)
-        incarnation = fleet.engine.core.state.roster.find("bad").incarnation
-        fleet.engine.handle(ev.LearnerDrained(learner_id="bad", reason="new data"))
-        fleet.engine.handle(ev.LearnerLeft(learner_id="bad", incarnation=incarnation, reason=""))
-        await report_losses(fleet, {good: 2.4, await rejoin(fleet, bad): 41.0}, 80)
-        assert taking_part(fleet) == ["bad", "good"]
+        warning = (await fleet.status()).warnings[-1]
+        assert (warning.reason, warning.subject, warning.count) == ("QUARANTINED", "bad", 1)
+        assert "the quorum needs it" in warning.message
 
 
 async def test_spike_names_the_fault_before_it_and_is_resolved():

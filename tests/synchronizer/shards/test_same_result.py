@@ -9,6 +9,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.core.damping import Damper
+from synchronizer_server.leader.peers import PeerMonitor
 from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until
@@ -159,3 +160,11 @@ async def test_no_range_is_damped_beside_a_shard_that_cannot_damp(tmp_path, monk
     monkeypatch.setattr(Shard, "info", info)
     assert await results_of(lambda x: x.rounds(2), tmp_path, counts=[3]) == plain
     assert caplog.text.count("upgrade the shards") == 1
+
+
+async def test_leader_gets_the_same_samples_of_the_pushes(tmp_path, monkeypatch):
+    samples = []
+    monkeypatch.setattr(PeerMonitor, "on_accepted", lambda _, __, x: samples.append(x.tobytes()))
+    await results_of(lambda x: x.round(), tmp_path, settings_for(codec_up="int4"))
+    assert sorted(samples[:2]) == sorted(samples[2:])
+    assert len(samples[0]) == 4 * 8192

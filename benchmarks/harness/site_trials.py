@@ -1,0 +1,120 @@
+"""Measures how the leader judges one site that differs from its peers, and what that site costs."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from benchmarks.harness.lockstep_fleet import LockstepFleet
+from benchmarks.harness.sites import HEALTHY, SICK, WRONG, Site
+from benchmarks.quality.report import table_of
+
+SYNCS_BEFORE, SYNCS_AFTER, SYNCS_TO_NAME = 30, 20, 5
+AIMED_EXCESS: Final = 0.02
+_SITE: Final = "learner-0"
+_HELD_OUT_TOKENS: Final = 16_384
+
+
+class Trial(NamedTuple):
+    """The fate of one site. Syncs count from its change, and are 0 if the event never came.
+
+    Attributes:
+        named_at: the sync of the first warning about it.
+        excluded_at: the sync of its first quarantine.
+        named_from_start: like ``named_at``, within `SYNCS_TO_NAME`, if it differs from step 0.
+        num_blamed: its peers that were named or quarantined.
+        excess: the final held-out loss over that of a run without the site, minus 1.
+        unguarded_excess: the same if no learner is ever quarantined.
+    """
+
+    site: str
+    named_at: int
+    excluded_at: int
+    named_from_start: int
+    num_blamed: int
+    excess: float
+    unguarded_excess: float
+
+    @property
+    def holds(self) -> bool:
+        """Whether it meets the requirements."""
+        if self.site in HEALTHY:
+            return not (self.excluded_at or self.num_blamed)
+        is_late = self.site in WRONG and not 0 < self.named_at <= SYNCS_TO_NAME
+        return not (is_late or self.num_blamed)
+
+    @property
+    def meets_aim(self) -> bool:
+        """Whether a sick site was named, and cost little."""
+        return self.site in HEALTHY or (self.named_at > 0 and self.excess <= AIMED_EXCESS)
+
+
+def _follow(
+    fleet: LockstepFleet, site: Site, num_syncs: int, *, is_guarded: bool = True
+) -> tuple[LockstepFleet, int, int]:
+    """Trains a fork with that site. Returns it, ``named_at`` and ``excluded_at``."""
+    fork, named_at, excluded_at = fleet.fork(is_guarded=is_guarded), 0, 0
+    fork.members[_SITE].site = copy.deepcopy(site)
+    for sync in range(1, num_syncs + 1):
+        fork.run_rounds(len(fork.states))
+        named_at = named_at or sync * (_SITE in fork.named)
+        excluded_at = excluded_at or sync * (_SITE in fork.quarantined)
+    return fork, named_at, excluded_at
+
+
+def try_sites(untrained: LockstepFleet) -> Iterator[Trial]:
+    """Tries every site on forks of one fleet."""
+    fleet = untrained.fork()
+    fleet.run_rounds(SYNCS_BEFORE * len(fleet.states))
+    without = fleet.fork()
+    without.remove(_SITE)
+    without.run_rounds(SYNCS_AFTER * len(fleet.states))
+    best = without.held_out_loss(_HELD_OUT_TOKENS)
+    for name, site in (HEALTHY | SICK).items():
+        early, named_from_start, _ = _follow(untrained, site, SYNCS_TO_NAME)
+        fork, named_at, excluded_at = _follow(fleet, site, SYNCS_AFTER)
+        plain = _follow(fleet, site, SYNCS_AFTER, is_guarded=False)[0] if excluded_at else fork
+        blamed = (fork.named | early.named | fork.quarantined | early.quarantined) - {_SITE}
+        if name in HEALTHY and _SITE in early.quarantined:
+            excluded_at = excluded_at or SYNCS_TO_NAME
+        excesses = (x.held_out_loss(_HELD_OUT_TOKENS) / best - 1 for x in (fork, plain))
+        yield Trial(name, named_at, excluded_at, named_from_start, len(blamed), *excesses)
+
+
+def _line(site: str, trials: Sequence[Trial]) -> dict[str, str]:
+    def syncs(name: str) -> str:
+        return " ".join(str(getattr(x, name) or "-") for x in trials)
+
+    def percent(name: str) -> str:
+        return " ".join(f"{100 * getattr(x, name):+.1f}" for x in trials)
+
+    verdict = "holds" if all(x.meets_aim for x in trials) else "holds, misses the aim"
+    return {
+        "one site of four has": site,
+        "kind": "healthy" if site in HEALTHY else "sick",
+        "named": syncs("named_at"),
+        "excluded": syncs("excluded_at"),
+        "named, from the start": syncs("named_from_start"),
+        "peers blamed": " ".join(str(x.num_blamed) for x in trials),
+        "excess, %": percent("excess"),
+        "excess, no remedy": percent("unguarded_excess"),
+        "verdict": verdict if all(x.holds for x in trials) else "FAILS",
+    }
+
+
+def site_report(trials: Iterable[Trial]) -> str:
+    """Returns a table with one line per site."""
+    lines = defaultdict(list)
+    for trial in trials:
+        lines[trial.site].append(trial)
+    return (
+        f"One site changes after {SYNCS_BEFORE} syncs, under nesterov. One figure per seed.\n"
+        "Named, excluded: the sync after the change of its first warning or quarantine.\n"
+        f"From the start: in a run of {SYNCS_TO_NAME} syncs in which it differs from step 0.\n"
+        f"Excess: the loss on the peers' data {SYNCS_AFTER} syncs later, above a run without it.\n"
+        "Required: no healthy site is excluded, no peer is blamed, and wrong labels or gradients "
+        f"are named within {SYNCS_TO_NAME} syncs.\n"
+        f"Aim: every sick site is named, with an excess of at most {100 * AIMED_EXCESS:g} %.\n\n"
+    ) + table_of([_line(*x) for x in lines.items()])

@@ -1,0 +1,249 @@
+"""Judges each learner against the peers that are merged in the same rounds.
+
+A site with other data can oppose its peers as much as one with wrong labels, and can have as high a
+loss. Either sign alone therefore only sets a learner apart. It is harmful if its pushes work
+against its peers while it learns nothing itself. See docs/operations.md#how-learners-are-judged.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from statistics import fmean, median
+from typing import Final, NamedTuple
+
+_MIN_PERIOD: Final = 5
+_REMEMBERED_PERIODS: Final = 16
+_ERRORS_TO_OPPOSE: Final = 3.0
+_ERRORS_TO_DIFFER: Final = 4.0
+"""Standard errors. This test is stricter, because every learner takes it in every period."""
+
+_MIN_COSINE: Final = 0.02
+_MIN_LOSS_GAP: Final = 0.1
+
+_AGREEMENT_SHARE: Final = 0.5
+_LOSS_FACTOR: Final = 2.0
+_SIZE_FACTOR: Final = 3.0
+_HARMFUL_SIZE_FACTOR: Final = 10.0
+"""A site with its own language keeps pushing about three times as far as its peers."""
+
+_PEER_RISE: Final = 0.1
+_PROGRESS: Final = 0.03
+"""A learner whose loss falls by this share in one period is learning."""
+
+_GUESSING_SHARE: Final = 0.95
+"""Vocabularies are padded, so a model that guesses does a little better than their size says."""
+
+_LOSS_FACTOR_WITHOUT_VOCABULARY: Final = 10.0
+
+
+class Bearing(NamedTuple):
+    """The length and direction of a push among those of its round.
+
+    Attributes:
+        norm: the L2 norm of its sample.
+        agreement: its mean cosine with the other pushes.
+        peer_agreement: their mean cosine with each other; 0 if there is only one.
+    """
+
+    norm: float
+    agreement: float
+    peer_agreement: float
+
+
+class Push(NamedTuple):
+    """A merged push, with the recent loss of its learner, if that reports one."""
+
+    learner_id: str
+    num_steps: int
+    num_tokens: int
+    loss: float | None
+    bearing: Bearing
+
+
+class Verdict(NamedTuple):
+    """The judgement of a learner's last two periods.
+
+    Attributes:
+        difference: what sets it apart; empty if nothing does.
+        harm: the evidence that it harms its peers; empty without any.
+        peer_loss: with `harm`, the loss of its peers.
+        useless_loss: with `harm`, the loss from which a learner counts as having learned nothing.
+    """
+
+    difference: str = ""
+    harm: str = ""
+    peer_loss: float = 0.0
+    useless_loss: float = math.inf
+
+
+class _Comparison(NamedTuple):
+    """One push beside its peers'. Both losses are NaN if one is unknown, which fails every test.
+
+    Attributes:
+        agreement: see `Bearing`.
+        expected: the agreement of a healthy learner with that many tokens.
+        size: its norm over that of its peers, after allowing for its number of steps.
+    """
+
+    agreement: float
+    expected: float
+    size: float
+    loss: float
+    peer_loss: float
+
+
+@dataclass(slots=True)
+class _History:
+    """A learner's pushes in this period and the one before, and the medians of its periods."""
+
+    num_pushes: int = 0
+    current: list[_Comparison] = field(default_factory=list)
+    previous: list[_Comparison] = field(default_factory=list)
+    periods: deque[_Comparison] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
+
+
+class PeerJudge:
+    """Judges each learner once per period: one sync of its pushes, or several if they are short.
+
+    Args:
+        num_fragments: fragments of the layout, P.
+        tolerance: the run's ``loss_tolerance``. With 0, no learner is harmful.
+        vocabulary_size: rows of the model's largest embedding; 0 without one.
+    """
+
+    def __init__(self, num_fragments: int, tolerance: float, vocabulary_size: int) -> None:
+        self._period = num_fragments * math.ceil(_MIN_PERIOD / num_fragments)
+        self._tolerance = tolerance
+        self._vocabulary_size = vocabulary_size
+        self._highest_loss = 0.0
+        self._histories: defaultdict[str, _History] = defaultdict(_History)
+
+    def observe(self, names: Sequence[str], pushes: Sequence[Push]) -> dict[str, Verdict]:
+        """Takes a published round. Returns a verdict on each learner whose period it ends.
+
+        Args:
+            names: its contributors.
+            pushes: those of their pushes that could be compared; none, or at least two.
+        """
+        for push, comparison in zip(pushes, _compare(pushes), strict=True):
+            self._histories[push.learner_id].current.append(comparison)
+        verdicts = {}
+        for name in names:
+            history = self._histories[name]
+            history.num_pushes += 1
+            if history.num_pushes % self._period == 0:
+                verdicts[name] = self._end_period(history)
+        return verdicts
+
+    def forget(self, learner_id: str) -> None:
+        """Drops the evidence on a learner."""
+        self._histories.pop(learner_id, None)
+
+    def _end_period(self, history: _History) -> Verdict:
+        before, pushes = history.previous, history.current
+        history.previous, history.current = pushes if 2 * len(pushes) > self._period else [], []
+        if not history.previous:
+            return Verdict()
+        new = _Comparison(*map(_median, zip(*pushes, strict=True)))
+        history.periods.append(new)
+        self._highest_loss = max(self._highest_loss, new.peer_loss)
+        if not before:
+            return Verdict()
+        difference = _difference(history.periods[-2], new, before + pushes)
+        if harm := self._harm(history.periods, before + pushes):
+            return Verdict(difference, harm, new.peer_loss, self._useless_loss(new.peer_loss))
+        return Verdict(difference)
+
+    def _harm(self, periods: Sequence[_Comparison], pushes: Sequence[_Comparison]) -> str:
+        both = old, new = periods[-2], periods[-1]
+        is_high = all(_exceeds(x.loss, x.peer_loss, 1 + self._tolerance) for x in both)
+        if not (self._tolerance and is_high) or new.loss < (1 - _PROGRESS) * old.loss:
+            return ""
+        losses = f"its loss stays at {new.loss:.3g}, against {new.peer_loss:.3g} for its peers"
+        is_useless = all(x.loss >= self._useless_loss(x.peer_loss) for x in both)
+        if is_useless and _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE):
+            cosine = fmean(x.agreement for x in pushes)
+            return f"{losses}, and its pushes undo theirs (cosine {cosine:.2f})"
+        lowest = min(x.peer_loss for x in periods if not math.isnan(x.peer_loss))
+        have_suffered = _exceeds(new.peer_loss, lowest, 1 + _PEER_RISE)
+        if have_suffered and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):
+            return (
+                f"{losses}. Its pushes are {new.size:.1f} times as long as theirs, and their loss "
+                f"has risen from {lowest:.3g}"
+            )
+        return ""
+
+    def _useless_loss(self, peer_loss: float) -> float:
+        """The loss of a model that guesses. Any data that can be learned brings it below that."""
+        if self._vocabulary_size:
+            return max(_GUESSING_SHARE * math.log(self._vocabulary_size), _LOSS_FACTOR * peer_loss)
+        return max(self._highest_loss, _LOSS_FACTOR_WITHOUT_VOCABULARY * peer_loss)
+
+
+def _compare(pushes: Sequence[Push]) -> list[_Comparison]:
+    norms = sorted(x.bearing.norm for x in pushes)
+    steps, tokens = sorted(x.num_steps for x in pushes), sorted(x.num_tokens for x in pushes)
+    losses = sorted(x.loss for x in pushes if x.loss is not None)
+    comparisons = []
+    for _, num_steps, num_tokens, loss, (norm, agreement, peer_agreement) in pushes:
+        # A norm grows at least with the root of the steps, and at most with the steps.
+        length = num_steps / _peer_value(steps, num_steps)
+        size = norm / _peer_value(norms, norm) / max(length, math.sqrt(length))
+        # A push of fewer tokens is noisier, and one of more tokens has gone further.
+        peer_tokens = _peer_value(tokens, num_tokens)
+        share = min(num_tokens, peer_tokens) / max(num_tokens, peer_tokens, 1)
+        pair = math.nan, math.nan
+        if loss is not None and len(losses) > 1:
+            pair = loss, _peer_value(losses, loss)
+        comparisons.append(_Comparison(agreement, peer_agreement * share, size, *pair))
+    return comparisons
+
+
+def _peer_value(ordered: Sequence[float], own: float) -> float:
+    """The median of sorted values without ``own``; of two middle ones, that nearer to it.
+
+    One sick learner of three therefore sets neither of the others apart.
+    """
+    middle = len(ordered) // 2
+    if len(ordered) % 2 == 0:
+        return ordered[middle - 1] if own >= ordered[middle] else ordered[middle]
+    if own != ordered[middle]:
+        return ordered[middle]
+    return min(ordered[middle - 1], ordered[middle + 1], key=lambda x: abs(x - own))
+
+
+def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison]) -> str:
+    both, found = (old, new), []
+    is_higher = all(_exceeds(x.loss, x.peer_loss, _LOSS_FACTOR) for x in both)
+    if is_higher or all(_exceeds(x.peer_loss, x.loss, _LOSS_FACTOR) for x in both):
+        found.append(f"its loss is {new.loss:.3g}, and that of its peers {new.peer_loss:.3g}")
+    if all(x.size >= _SIZE_FACTOR for x in both):
+        found.append(f"its pushes are {new.size:.1f} times as long as its peers'")
+    if (
+        all(x.expected >= _MIN_COSINE for x in both)
+        and all(x.agreement < _AGREEMENT_SHARE * x.expected for x in both)
+        and _is_positive([x.expected - x.agreement for x in pushes], _ERRORS_TO_DIFFER)
+    ):
+        found.append(
+            f"its pushes point elsewhere than its peers' (cosine {new.agreement:.2f}, where "
+            f"{new.expected:.2f} is usual)"
+        )
+    return "; ".join(found)
+
+
+def _median(values: Sequence[float]) -> float:
+    return median([x for x in values if not math.isnan(x)] or [math.nan])
+
+
+def _exceeds(loss: float, other: float, factor: float) -> bool:
+    return other >= 0 and loss > max(factor * other, other + _MIN_LOSS_GAP)
+
+
+def _is_positive(cosines: Sequence[float], num_errors: float) -> bool:
+    """Whether their mean lies clearly above zero, given how much they scatter."""
+    mean, count = fmean(cosines), len(cosines)
+    error = math.sqrt(sum((x - mean) ** 2 for x in cosines) / (count * (count - 1)))
+    return mean > max(_MIN_COSINE, num_errors * error)

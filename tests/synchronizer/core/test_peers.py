@@ -1,0 +1,110 @@
+"""The peer judge names a learner that differs, and finds it harmful only if it learns nothing."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from synchronizer_server.core.peers import PeerJudge, Push
+from synchronizer_server.merge.samples import compare
+
+P, VOCABULARY, SIZE = 12, 256, 256
+GUESSING = math.log(VOCABULARY)
+
+
+def judge(
+    *,
+    loss=lambda _: 2.2,
+    peer_loss=lambda _: 2.2,
+    signal=0.5,
+    length=1.0,
+    steps=24,
+    num_learners=4,
+    vocabulary=VOCABULARY,
+    tolerance=0.3,
+    num_syncs=6,
+):
+    """Returns the first sync at which each learner was named, and at which it was harmful.
+
+    A push is unit noise plus a share of its round's common direction: 0.5, or ``signal`` for
+    learner 0. The losses are functions of the sync.
+    """
+    peers, rng = PeerJudge(P, tolerance, vocabulary), np.random.default_rng(0)
+    names, named, harmful = [str(i) for i in range(num_learners)], {}, {}
+    for step in range(num_syncs * P):
+        sync, (common, *noise) = step // P + 1, rng.standard_normal((num_learners + 1, SIZE))
+        samples = [length * (noise[0] + signal * common), *(x + 0.5 * common for x in noise[1:])]
+        own, *others = compare(samples)
+        pushes = [Push("0", steps, steps, loss(sync), own)]
+        pushes += [Push(str(i), 24, 24, peer_loss(sync), x) for i, x in enumerate(others, 1)]
+        for name, verdict in peers.observe(names, pushes).items():
+            for found, text in ((named, verdict.difference), (harmful, verdict.harm)):
+                if text:
+                    found.setdefault(int(name), sync)
+    return named, harmful
+
+
+def rising(sync):
+    return 2.2 if sync < 2 else 2.7
+
+
+ALIKE = {
+    "the same data": {},
+    "five times the speed": {"steps": 120, "length": 5.0, "signal": 1.1},
+    "a fifth of the speed": {"steps": 5, "length": 0.45, "signal": 0.2},
+    "no reported loss": {"loss": lambda _: None},
+    "losses near zero": {"loss": lambda _: 0.05, "peer_loss": lambda _: 0.001},
+    "negative losses": {"loss": lambda _: -1.0, "peer_loss": lambda _: -9.0},
+}
+
+DIFFERENT = {
+    "noisy gradients": {"signal": 0.0},
+    "unshifted labels or easy data": {"signal": -0.5, "loss": lambda _: 0.1},
+    "a hard language": {"signal": -0.5, "length": 5.0, "loss": lambda _: 0.9 * GUESSING},
+    "a new language": {"signal": -0.5, "length": 20.0, "loss": lambda sync: 9 * 0.9**sync},
+    "hard data that crowds its peers": {"length": 4.0, "loss": lambda _: 4.0, "peer_loss": rising},
+    "a high loss that harms nobody": {"loss": lambda _: 41.0},
+    "long pushes that harm nobody": {"length": 20.0, "loss": lambda _: 4.0},
+    "opposed without a reported loss": {"signal": -0.5, "loss": lambda _: None},
+    "opposed without a vocabulary": {"signal": -0.5, "loss": lambda _: 9.0, "vocabulary": 0},
+    "a tolerance of zero": {"signal": -0.5, "loss": lambda _: 41.0, "tolerance": 0.0},
+}
+
+HARMFUL = {
+    "random labels": {"signal": -0.5, "loss": lambda _: GUESSING},
+    "negated gradients": {"signal": -0.5, "loss": lambda sync: 30.0 * sync, "vocabulary": 0},
+    "noise in the weights": {"length": 20.0, "loss": lambda _: 4.0, "peer_loss": rising},
+}
+
+
+@pytest.mark.parametrize("num_learners", [2, 4])
+@pytest.mark.parametrize("name", ALIKE)
+def test_learner_like_its_peers_is_not_named(name, num_learners):
+    assert judge(num_learners=num_learners, **ALIKE[name]) == ({}, {})
+
+
+def test_long_healthy_run_names_no_learner():
+    assert judge(num_syncs=100) == ({}, {})
+
+
+@pytest.mark.parametrize("name", DIFFERENT)
+def test_learner_that_differs_is_named_and_not_harmful(name):
+    assert judge(**DIFFERENT[name]) == ({0: 2}, {})
+
+
+@pytest.mark.parametrize("num_learners", [3, 4, 30])
+@pytest.mark.parametrize("name", HARMFUL)
+def test_learner_that_learns_nothing_and_works_against_its_peers_is_harmful(name, num_learners):
+    assert judge(num_learners=num_learners, **HARMFUL[name]) == ({0: 2}, {0: 2})
+
+
+def test_of_two_opposed_learners_only_the_one_that_guesses_is_harmful():
+    assert judge(num_learners=2, **HARMFUL["random labels"])[1] == {0: 2}
+
+
+def test_bearings_are_the_mean_cosines():
+    samples = np.array([[3, 0], [0, 1e24], [-1e-24, 0]], dtype=np.float32)
+    expected = [(3, -0.5, 0), (1e24, 0, -1), (1e-24, -0.5, 0)]
+    assert np.allclose(compare(list(samples)), expected, rtol=1e-6, atol=0)
