@@ -96,6 +96,9 @@ class Learner(Participant):
         stateful: further objects to save and restore, by name, such as a ``GradScaler``. Each has
             ``state_dict`` and ``load_state_dict``.
         labels: key-value metadata for operators. The process id and host are added.
+        fingerprints: texts by name, such as ``{"tokenizer": digest}``. Entering fails with
+            ``DATA_MISMATCH`` if the run has another text under one of these names.
+            ``DILOCO_FINGERPRINTS`` adds to them and overrides them.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
         exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
@@ -148,6 +151,7 @@ class Learner(Participant):
         resume_from: str | Path | Url | None = None,
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
+        fingerprints: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
         exit_on_sigterm: bool = True,
         security: Security | None = None,
@@ -178,6 +182,7 @@ class Learner(Participant):
             snapshots=snapshots,
             stateful=stateful,
             labels=labels,
+            fingerprints=fingerprints,
             join_timeout_s=join_timeout_s,
             exit_on_sigterm=exit_on_sigterm,
             security=security,

@@ -132,6 +132,7 @@ class Admission:
             previous_incarnation=None if previous is None else incarnation_to(previous),
             claim=self._search.claim,
             labels=link.identity.labels,
+            fingerprints=link.identity.fingerprints,
             leases=[
                 synchronizer_pb2.DataLease(
                     lease_id=x.lease_id, epoch=x.epoch, start=x.start, stop=x.stop
