@@ -153,3 +153,6 @@ async def test_a_process_with_workers_continues_after_a_signal(tmp_path, seed, n
         for process in (await start("learner", **launcher.variables), await start("plain")):
             await process.communicate()
     assert_same(rows("learner"), rows("plain"), but=["weights"])
+    # The plain script imports the library too, whose handlers would reach its forks as well.
+    batches = (x for row in rows("learner")[:-1] for taken in row["batches"] for x in taken)
+    assert {count for *_, blocked in batches for count in blocked} == {0}
