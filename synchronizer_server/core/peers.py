@@ -97,12 +97,13 @@ class _Comparison(NamedTuple):
 
 @dataclass(slots=True)
 class _History:
-    """A learner's pushes in this period and the one before, and the medians of its periods."""
+    """A learner's pushes in this period and the one before, and its peers' loss by period."""
 
+    was_quarantined: bool = False
     num_pushes: int = 0
     current: list[_Comparison] = field(default_factory=list)
     previous: list[_Comparison] = field(default_factory=list)
-    periods: deque[_Comparison] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
+    peer_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
 
 
 class PeerJudge:
@@ -138,36 +139,47 @@ class PeerJudge:
                 verdicts[name] = self._end_period(history)
         return verdicts
 
-    def forget(self, learner_id: str) -> None:
-        """Drops the evidence on a learner."""
-        self._histories.pop(learner_id, None)
+    def begin_trial(self, learner_id: str, peer_loss: float | None) -> None:
+        """Drops the evidence on a learner. ``peer_loss`` is what its peers reached without it."""
+        history = self._histories[learner_id] = _History(was_quarantined=True)
+        if peer_loss is not None:
+            history.peer_losses.append(peer_loss)
 
     def _end_period(self, history: _History) -> Verdict:
         before, pushes = history.previous, history.current
         history.previous, history.current = pushes if 2 * len(pushes) > self._period else [], []
         if not history.previous:
             return Verdict()
-        new = _Comparison(*map(_median, zip(*pushes, strict=True)))
-        history.periods.append(new)
-        self._highest_loss = max(self._highest_loss, new.peer_loss)
+        new = _medians(pushes)
+        if not math.isnan(new.peer_loss):
+            history.peer_losses.append(new.peer_loss)
+            self._highest_loss = max(self._highest_loss, new.peer_loss)
         if not before:
             return Verdict()
-        difference = _difference(history.periods[-2], new, before + pushes)
-        if harm := self._harm(history.periods, before + pushes):
+        evidence = _medians(before), new, before + pushes
+        difference = _difference(*evidence)
+        if harm := self._harm(*evidence, history):
             return Verdict(difference, harm, new.peer_loss, self._useless_loss(new.peer_loss))
         return Verdict(difference)
 
-    def _harm(self, periods: Sequence[_Comparison], pushes: Sequence[_Comparison]) -> str:
-        both = old, new = periods[-2], periods[-1]
+    def _harm(
+        self, old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison], history: _History
+    ) -> str:
+        both = old, new
         is_high = all(_exceeds(x.loss, x.peer_loss, 1 + self._tolerance) for x in both)
-        if not (self._tolerance and is_high) or new.loss < (1 - _PROGRESS) * old.loss:
+        if not (self._tolerance and is_high):
             return ""
-        losses = f"its loss stays at {new.loss:.3g}, against {new.peer_loss:.3g} for its peers"
+        is_learning = new.loss < (1 - _PROGRESS) * old.loss
+        losses = f"its loss is {new.loss:.3g}, against {new.peer_loss:.3g} for its peers"
         is_useless = all(x.loss >= self._useless_loss(x.peer_loss) for x in both)
-        if is_useless and _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE):
+        is_opposed = _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE)
+        if is_useless and is_opposed and not is_learning:
             cosine = fmean(x.agreement for x in pushes)
             return f"{losses}, and its pushes undo theirs (cosine {cosine:.2f})"
-        lowest = min(x.peer_loss for x in periods if not math.isnan(x.peer_loss))
+        # A trial is cut short, because a noisy loss often seems to fall.
+        if is_learning and not history.was_quarantined:
+            return ""
+        lowest = min(history.peer_losses)
         have_suffered = _exceeds(new.peer_loss, lowest, 1 + _PEER_RISE)
         if have_suffered and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):
             return (
@@ -234,8 +246,9 @@ def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison
     return "; ".join(found)
 
 
-def _median(values: Sequence[float]) -> float:
-    return median([x for x in values if not math.isnan(x)] or [math.nan])
+def _medians(pushes: Sequence[_Comparison]) -> _Comparison:
+    known = ([x for x in column if not math.isnan(x)] for column in zip(*pushes, strict=True))
+    return _Comparison(*(median(x or [math.nan]) for x in known))
 
 
 def _exceeds(loss: float, other: float, factor: float) -> bool:

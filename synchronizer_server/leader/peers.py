@@ -95,7 +95,9 @@ class PeerMonitor:
         elif not case.verdict.harm or self._deserves_trial(learner, case):
             case.verdict = Verdict()
             if self._judge is not None:
-                self._judge.forget(name)
+                losses = map(_loss_of, self._state.roster.taking_part())
+                known = [x for x in losses if x is not None]
+                self._judge.begin_trial(name, median(known) if known else None)
             self._handle(ev.LossJudged(learner_id=name, divergence=""))
             self._warnings.resolve(Reason.QUARANTINED, name)
 

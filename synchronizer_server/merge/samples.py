@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 
 from decoupled_diloco.codecs.base import BLOCK_SIZES
-from decoupled_diloco.kernels import Coded, Floats, Sum
+from decoupled_diloco.kernels import Coded, Floats, Format, Sum
 from synchronizer_server.core.peers import Bearing
 
 _RUN: Final = max(BLOCK_SIZES)
@@ -40,15 +41,26 @@ def sample_of(vector: Coded, start: int, num_elements: int) -> Floats:
         start: where the vector begins in its fragment.
         num_elements: the length of the fragment.
     """
-    own = [x - start for x in _starts(num_elements) if 0 <= x - start < len(vector)]
-    runs = [vector.within(x, min(x + _RUN, len(vector))) for x in own]
-    if not runs:
+    kind, block, scales, codes = vector.buffers
+    count, of_scales, of_codes = _slices(Format(kind, block), start, len(vector), num_elements)
+    if not count:
         return np.empty(0, np.float32)
-    buffers = vector.buffers._replace(
-        scales=memoryview(b"".join(x.buffers.scales for x in runs)),
-        codes=memoryview(b"".join(x.buffers.codes for x in runs)),
+    data = b"".join([*(scales[x] for x in of_scales), *(codes[x] for x in of_codes)])
+    return Sum(Coded.of(Format(kind, block), count, memoryview(data))).dense()
+
+
+@functools.lru_cache(maxsize=4096)
+def _slices(
+    layout: Format, start: int, length: int, num_elements: int
+) -> tuple[int, list[slice], list[slice]]:
+    """Returns the number of sampled elements in a range, and where their scales and codes lie."""
+    firsts = [x - start for x in _starts(num_elements) if 0 <= x - start < length]
+    runs = [(x, min(x + _RUN, length)) for x in firsts]
+    return (
+        sum(stop - first for first, stop in runs),
+        [slice(*map(layout.scale_bytes, x)) for x in runs],
+        [slice(*map(layout.code_bytes, x)) for x in runs],
     )
-    return Sum(Coded(sum(map(len, runs)), buffers)).dense()
 
 
 def compare(samples: Sequence[Floats]) -> list[Bearing]:
@@ -57,11 +69,15 @@ def compare(samples: Sequence[Floats]) -> list[Bearing]:
     Args:
         samples: at least two of one length, finite and not zero.
     """
-    units = np.stack(samples).astype(np.float64)
-    norms = np.sqrt(np.einsum("ij,ij->i", units, units))
-    units /= norms[:, None]
-    num_peers = len(samples) - 1
-    own = np.einsum("ij,j->i", units, units.sum(axis=0)) - 1
-    others = (own.sum() - 2 * own) / max(num_peers * (num_peers - 1), 1)
-    rows = zip(norms.tolist(), (own / num_peers).tolist(), others.tolist(), strict=True)
-    return [Bearing(*row) for row in rows]
+    # Squares of fp32 values may overflow or vanish.
+    norms = [math.sqrt((wide := x.astype(np.float64)) @ wide) for x in samples]
+    total = np.zeros(len(samples[0]))
+    for sample, norm in zip(samples, norms, strict=True):
+        total += sample.astype(np.float64) * (1 / norm)
+    own = [float(x @ total) / norm - 1 for x, norm in zip(samples, norms, strict=True)]
+    num_peers, both_ways = len(samples) - 1, sum(own)
+    num_pairs = max(num_peers * (num_peers - 1), 1)
+    return [
+        Bearing(norm, x / num_peers, (both_ways - 2 * x) / num_pairs)
+        for norm, x in zip(norms, own, strict=True)
+    ]

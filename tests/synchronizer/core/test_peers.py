@@ -25,6 +25,7 @@ def judge(
     vocabulary=VOCABULARY,
     tolerance=0.3,
     num_syncs=6,
+    before_trial=None,
 ):
     """Returns the first sync at which each learner was named, and at which it was harmful.
 
@@ -32,6 +33,8 @@ def judge(
     learner 0. The losses are functions of the sync.
     """
     peers, rng = PeerJudge(P, tolerance, vocabulary), np.random.default_rng(0)
+    if before_trial:
+        peers.begin_trial("0", before_trial)
     names, named, harmful = [str(i) for i in range(num_learners)], {}, {}
     for step in range(num_syncs * P):
         sync, (common, *noise) = step // P + 1, rng.standard_normal((num_learners + 1, SIZE))
@@ -104,7 +107,12 @@ def test_of_two_opposed_learners_only_the_one_that_guesses_is_harmful():
     assert judge(num_learners=2, **HARMFUL["random labels"])[1] == {0: 2}
 
 
+@pytest.mark.parametrize(("before", "harmful"), [(1.8, {0: 2}), (2.2, {})])
+def test_trial_compares_the_peers_with_their_loss_without_the_learner(before, harmful):
+    assert judge(length=20.0, loss=lambda x: 5 * 0.95**x, before_trial=before)[1] == harmful
+
+
 def test_bearings_are_the_mean_cosines():
     samples = np.array([[3, 0], [0, 1e24], [-1e-24, 0]], dtype=np.float32)
     expected = [(3, -0.5, 0), (1e24, 0, -1), (1e-24, -0.5, 0)]
-    assert np.allclose(compare(list(samples)), expected, rtol=1e-6, atol=0)
+    assert np.allclose(compare(list(samples)), expected, rtol=1e-6, atol=1e-12)
