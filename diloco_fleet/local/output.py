@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import io
 import os
-import queue
 import sys
-import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from functools import partial
 from typing import Any, Final
+
+from decoupled_diloco.spool import Spool, write_all
 
 _MAX_PENDING_WRITES: Final = 1000
 _CLOSE_WAIT_S: Final = 5.0
@@ -22,9 +23,7 @@ class _LossyWriter(io.RawIOBase):
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._pending: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._write_pending, name="output", daemon=True)
-        self._thread.start()
+        self._spool = Spool("the console", _MAX_PENDING_WRITES)
 
     def fileno(self) -> int:
         return self._descriptor
@@ -36,21 +35,13 @@ class _LossyWriter(io.RawIOBase):
         return True
 
     def write(self, data: Any) -> int:  # noqa: ANN401 - Python 3.11 has no type for buffers
-        if self._pending.qsize() < _MAX_PENDING_WRITES:
-            self._pending.put(bytes(data))
+        self._spool.submit(partial(write_all, self._descriptor, bytes(data)))
         return len(data)
 
     def close(self) -> None:
         if not self.closed:
-            self._pending.put(None)
-            self._thread.join(_CLOSE_WAIT_S)
+            self._spool.close(timeout_s=_CLOSE_WAIT_S)
         super().close()
-
-    def _write_pending(self) -> None:
-        while (data := self._pending.get()) is not None:
-            with suppress(OSError):
-                while data:
-                    data = data[os.write(self._descriptor, data) :]
 
 
 @contextmanager

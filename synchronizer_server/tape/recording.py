@@ -1,8 +1,8 @@
 """Records the tape of a running synchronizer.
 
 Records are buffered in memory. The job that persists a round writes them first, so the store never
-holds a round that the tape lacks. Every few seconds they are also synced to disk, and the learners'
-traces are then acknowledged.
+holds a round that the tape lacks, unless the tape's storage hangs. Every few seconds they are also
+synced to disk, and the learners' traces are then acknowledged.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.layout import AUTO
+from decoupled_diloco.spool import Spool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
 from decoupled_diloco.v1.trace_pb2 import Platform, Trace, Traced
@@ -38,6 +39,9 @@ SYNC_S: Final = 10.0
 BURST_BYTES: Final = 1 << 18
 ROUND_BYTES: Final = 1 << 10
 """Each learner's burst and per-round byte budget, for traces and notes separately."""
+
+_PATIENCE_S: Final = 2.0
+"""Longest wait of a round for the tape. Later rounds do not wait until the tape has caught up."""
 
 _RECORD_BYTES: Final = 16
 _PASSING: Final = frozenset({fx.SendPull, fx.SendSchedule, fx.PublishRound, fx.WaitChanged})
@@ -104,6 +108,7 @@ class TapeSession:
         self._header = record
         self._options = options
         self._writer: TapeWriter | None = None
+        self._spool = Spool(f"the tape in {options.folder}")
         self._state = state
         self._runner = runner
         self.is_full = options.is_full
@@ -209,7 +214,14 @@ class TapeSession:
                 # before that has nothing to replay, and leaves no tape.
                 return lambda: False
             self._writer = self._new_writer()
-        return partial(self._writer.write, self._recorder.take(), sync=sync)
+        return partial(self._write, partial(self._writer.write, self._recorder.take(), sync=sync))
+
+    def _write(self, write: Callable[[], bool]) -> bool:
+        """Runs a write, and returns whether it has succeeded in time."""
+        results: list[bool] = []
+        self._spool.submit(lambda: results.append(write()))
+        self._spool.wait(_PATIENCE_S)
+        return any(results)
 
     def _new_writer(self) -> TapeWriter:
         state, options = self._state, self._options
@@ -239,7 +251,7 @@ class TapeSession:
         self._is_over = True
         self._runner.submit(self.cut(sync=True))
         if self._writer is not None:
-            self._runner.submit(self._writer.close)
+            self._runner.submit(partial(self._spool.close, self._writer.close))
 
     def _gather(self) -> None:
         self._record_buffered()

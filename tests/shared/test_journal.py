@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import threading
 from pathlib import Path
 
 import pytest
 
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.telemetry.journal import Journal
 
 
@@ -95,3 +98,24 @@ def test_a_failed_rotation_loses_no_line(tmp_path, monkeypatch, caplog):
     journal.close()
     assert kinds(tmp_path / "journal.jsonl") == ["step"] * 6
     assert len(caplog.records) == 1
+
+
+def test_a_path_that_cannot_be_opened_is_refused(tmp_path):
+    with pytest.raises(DilocoError, match=r"^STORAGE_FAILED.*cannot be opened"):
+        Journal(tmp_path)
+
+
+def test_lines_wait_in_order_for_storage_that_hangs_from_the_start(tmp_path, monkeypatch):
+    os.mkfifo(path := tmp_path / "pipe")  # Opening it waits for a reader.
+    monkeypatch.setattr("decoupled_diloco.telemetry.journal._is_torn", lambda _: False)
+
+    def use():
+        journal = Journal(path)
+        for number in range(100):
+            journal.write(str(number))
+        journal.close()
+
+    (thread := threading.Thread(target=use, daemon=True)).start()
+    thread.join(20)
+    assert not thread.is_alive()
+    assert kinds(path) == [str(number) for number in range(100)]

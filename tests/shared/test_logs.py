@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 import json
 import logging
+import os
+import sys
 
 import pytest
 
@@ -111,3 +113,13 @@ def test_forgotten_subject_is_logged_again(caplog):
     changes.forget("link")
     assert changes.reason("link") is None
     assert changes.log("link", "offline") is True
+
+
+def test_a_log_that_takes_no_writes_blocks_no_caller(root, monkeypatch):
+    theirs, ours = os.pipe()
+    with os.fdopen(theirs) as reader, os.fdopen(ours, "w") as stalled:
+        monkeypatch.setattr(sys, "stderr", stalled)
+        configure_logging(process="synchronizer")
+        for number in range(300):  # This is several times what the pipe holds.
+            root.info("%01000d", number)
+        assert [int(reader.readline().split()[-1]) for _ in range(300)] == list(range(300))

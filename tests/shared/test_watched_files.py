@@ -129,3 +129,16 @@ def test_rewriting_identical_contents_keeps_the_value(tmp_path: Path) -> None:
     before = watched.current()
     os.utime(path, ns=(1, 1))
     assert watched.current() is before
+
+
+def test_the_value_stays_in_use_while_the_storage_hangs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (path := tmp_path / "file").write_text("old")
+    watched, answers = WatchedFiles([path], text_of), threading.Event()
+    monkeypatch.setattr(watched, "_stat_files", answers.wait)
+    path.write_text("new")
+    assert [in_time(watched.current) for _ in range(3)] == ["old"] * 3
+    answers.set()
+    watched._spool.wait(PATIENCE_S)
+    assert watched.current() == "new"

@@ -14,6 +14,7 @@ from typing import Final, Generic, TypeVar
 
 from decoupled_diloco.config.text_files import without_mark
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.logs import ChangeLogger
 
 T = TypeVar("T")
@@ -32,7 +33,7 @@ class WatchedFiles(Generic[T]):
     """The current value of a set of files. Thread-safe.
 
     Files that are replaced one by one are briefly inconsistent. The previous value stays in use
-    until they are valid again.
+    until they are valid again, and also while their storage hangs.
 
     Args:
         paths: the files.
@@ -46,6 +47,7 @@ class WatchedFiles(Generic[T]):
         self._paths = paths
         self._make = make
         self._lock = threading.Lock()
+        self._spool = Spool(", ".join(map(str, paths)))
         self._log = ChangeLogger(logger)
         self._stamp = self._stat_files()
         self._again_at = _clock() + _TICK_S
@@ -56,16 +58,20 @@ class WatchedFiles(Generic[T]):
     def current(self) -> T:
         """Returns the value; the same object until the files change."""
         with self._lock:
-            try:
-                self._refresh()
-                self._log.forget("files")
-            except UsageError as error:
-                self._log.log(
-                    "files", str(error.reason),
-                    f"{error.message}; keeping the previous contents",
-                    level=logging.WARNING,
-                )  # fmt: skip
+            if self._paths and not self._spool.is_busy:
+                self._spool.submit(self._try_to_refresh)
             return self._value
+
+    def _try_to_refresh(self) -> None:
+        try:
+            self._refresh()
+            self._log.forget("files")
+        except UsageError as error:
+            self._log.log(
+                "files", str(error.reason),
+                f"{error.message}; keeping the previous contents",
+                level=logging.WARNING,
+            )  # fmt: skip
 
     def _refresh(self) -> None:
         """Reloads files that have changed or were last read too soon after a write.

@@ -10,12 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import wall as wall_clock
+from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.telemetry.summary import fold_old_segments
 
@@ -25,6 +27,7 @@ SEGMENT_BYTES: Final = 32 << 20
 """Size at which a journal is rotated."""
 
 _FOLDING_PAUSE_S: Final = 0.02
+_OPEN_S: Final = 0.5
 
 Observer = Callable[[str, Mapping[str, object]], None]
 """Called with the kind and fields of every event as it is written. Must not raise."""
@@ -33,9 +36,9 @@ Observer = Callable[[str, Mapping[str, object]], None]
 class Journal:
     """Appends events to a file; without a path it writes nothing.
 
-    A failed write never interrupts training. While the disk is full, lines are dropped, and the
-    start and end of the gap are each logged once. A partial line left by a failed write or a crash
-    is terminated before the next line.
+    The storage never interrupts training or merging. While it hangs, lines wait in a `Spool`. While
+    that or the disk is full, lines are dropped, and the start and end of the gap are each logged
+    once. A partial line left by a failed write or a crash is terminated before the next line.
 
     At `SEGMENT_BYTES`, the file is renamed to a segment and begins anew. A background thread then
     replaces the older segments by their summary. A link, a pipe or a device is never rotated.
@@ -46,7 +49,7 @@ class Journal:
         observer: receives every event, even without a path.
 
     Raises:
-        DilocoError: STORAGE_FAILED or DISK_FULL where it cannot even be opened.
+        DilocoError: STORAGE_FAILED or DISK_FULL if the storage refuses at once to open it.
     """
 
     def __init__(
@@ -63,28 +66,45 @@ class Journal:
         self._torn = False
         self._rotate_at: int | None = None
         self._rotating = threading.Lock()
+        self._spool = Spool(str(path))
+        self._is_open = path is not None
+        self._refusal: DilocoError | None = None
         if path is not None:
-            try:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                self._torn = _is_torn(path)
-                self._file = path.open("ab", buffering=0)
-                if path.is_file() and not path.is_symlink():
-                    self._rotate_at = SEGMENT_BYTES
-            except OSError as error:
-                full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                raise DilocoError(
-                    Reason.DISK_FULL if full else Reason.STORAGE_FAILED,
-                    f"{path} cannot be opened for writing ({error.strerror}); "
-                    + ("free some space" if full else "check the path and its permissions"),
-                ) from error
+            self._spool.submit(partial(self._open, path))
+            self._spool.wait(_OPEN_S)
+            if self._refusal is not None:
+                self.close()
+                raise self._refusal
+
+    def _open(self, path: Path) -> None:
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._torn = _is_torn(path)
+            self._file = path.open("ab", buffering=0)
+            if path.is_file() and not path.is_symlink():
+                self._rotate_at = SEGMENT_BYTES
+        except OSError as error:
+            full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+            self._refusal = DilocoError(
+                Reason.DISK_FULL if full else Reason.STORAGE_FAILED,
+                f"{path} cannot be opened for writing ({error.strerror}); "
+                + ("free some space" if full else "check the path and its permissions"),
+            )
 
     def write(self, kind: str, **fields: object) -> None:
         """Appends one event."""
         if self._observer is not None:
             self._observer(kind, fields)
+        if self._is_open:
+            line = json.dumps({"kind": kind, "time": self._wall(), **fields}) + "\n"
+            self._spool.submit(partial(self._append, line))
+
+    def _append(self, line: str) -> None:
         if self._file is None:
+            if self._is_open:
+                logger.error("the journal is not written: %s", self._refusal)
+            self._is_open = False
             return
-        line = json.dumps({"kind": kind, "time": self._wall(), **fields}) + "\n"
         content = (("\n" if self._torn else "") + line).encode()
         try:
             if self._file.write(content) != len(content):
@@ -112,7 +132,6 @@ class Journal:
             with suppress(FileNotFoundError):  # It was removed, or an earlier rotation failed.
                 move_to_segment(self._path)
             with self._path.open("ab", buffering=0) as new:
-                # The descriptor stays the same, so another thread may write at this moment.
                 os.dup2(new.fileno(), file.fileno(), inheritable=False)
         except OSError as error:
             logger.warning("cannot rotate %s, so it keeps growing: %s", self._path, error)
@@ -132,7 +151,12 @@ class Journal:
             self._rotating.release()
 
     def close(self) -> None:
-        """Closes the file."""
+        """Closes the file, after the lines that wait. It does not wait for storage that hangs."""
+        if self._is_open:
+            self._is_open = False
+            self._spool.close(self._close_file)
+
+    def _close_file(self) -> None:
         if self._file is not None:
             self._file.close()
             self._file = None

@@ -11,9 +11,11 @@ import logging
 import sys
 import time
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final, Literal, TextIO
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.spool import Spool, write_all
 
 LogFormat = Literal["text", "json"]
 LOG_FORMATS: Final[tuple[LogFormat, ...]] = ("text", "json")
@@ -77,6 +79,24 @@ class TextFormatter(logging.Formatter):
         return line
 
 
+class _SpooledOutput:
+    """Writes to a descriptor without depending on it, since a log may lie on storage that hangs."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor, self._spool = descriptor, Spool("the log")
+
+    def write(self, text: str) -> None:
+        data = text.encode(errors="backslashreplace")
+        self._spool.submit(partial(write_all, self._descriptor, data))
+
+
+def _standard_error() -> TextIO | _SpooledOutput:
+    try:
+        return _SpooledOutput(sys.stderr.fileno())
+    except (AttributeError, ValueError):  # The stream is closed, or is not a file.
+        return sys.stderr
+
+
 def configure_logging(
     *,
     log_format: LogFormat = "text",
@@ -92,7 +112,7 @@ def configure_logging(
         process: name of this process in every line, for example "learner-0".
         stream: where the lines go; stderr where None.
     """
-    handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
+    handler = logging.StreamHandler(stream if stream is not None else _standard_error())
     formatter = JsonFormatter if log_format == "json" else TextFormatter
     handler.setFormatter(formatter(process))
     root = logging.getLogger()
