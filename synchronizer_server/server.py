@@ -70,6 +70,7 @@ from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import SNAPSHOTS
 from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
+from synchronizer_server.store.scrubbing import Scrubber
 from synchronizer_server.store.stored_settings import check_settings, record_settings
 from synchronizer_server.tape.recording import TapeOptions
 
@@ -104,6 +105,7 @@ class Server:
             settings.snapshots, settings.store, run.run_id, self._upload_runner
         )
         self._digest_runner = ThreadRunner("digests")
+        self._check_runner = ThreadRunner("checks")
         self._history = History()
         self._redis: RedisClient | None = None
         self._security = settings.security()
@@ -118,16 +120,7 @@ class Server:
             DilocoError: if the process cannot start or continue.
         """
         settings = self._settings
-        security = self._security
-        check_target(settings.address, security)
-        if settings.peers or settings.shards:
-            security.channel_credentials()
-        for address in settings.shards:
-            check_target(address, security)
-        if settings.http_address is not None:
-            require_secure(
-                settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
-            )
+        self._check_addresses()
         snapshots, uploads = await self._open_snapshots()
         _prepare_process(settings)
         membership, lease_store = self._open_membership()
@@ -139,16 +132,20 @@ class Server:
             num_retained=self._run.retained_updates,
             checkpoint_every=settings.checkpoint_every,
         )
+        store_runner = ThreadRunner("store")
+        scrubber = Scrubber(
+            store.checks, reader=self._check_runner, writer=store_runner, report=self._report_damage
+        )
         resources = Resources(
             store=store,
             membership=membership,
             tensors_runner=ThreadRunner("tensors"),
-            store_runner=(store_runner := ThreadRunner("store")),
+            store_runner=store_runner,
             snapshot_runner=self._snapshot_runner,
             digest_runner=self._digest_runner,
             clock=time.monotonic,
             journal_path=settings.journal,
-            security=security,
+            security=self._security,
             on_event=None if settings.http_address is None else self._history.record,
             refusals=self._refusals,
             shards=(shards := self._shards(store, store_runner)),
@@ -156,26 +153,49 @@ class Server:
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
             uploads=uploads,
+            scrub=scrubber.scrub,
             tape=_tape_options(settings),
-            record_settings=lambda: record_settings(settings.store, self._run),
+            record_settings=lambda: store.originals.update(
+                record_settings(settings.store, self._run)
+            ),
             collect_garbage=gc.collect,
         )
         try:
             check_settings(settings.store, self._run, settings.tape_dir)
-            election = None if lease_store is None else self._election(lease_store, resources)
-            return await self._serve(resources, election, store)
+            election = (
+                None if lease_store is None else self._election(lease_store, resources, store)
+            )
+            return await self._serve(resources, election, store, scrubber)
         finally:
             self._close_runners(resources)
             store.close()
             await membership.aclose()
 
+    def _check_addresses(self) -> None:
+        settings, security = self._settings, self._security
+        check_target(settings.address, security)
+        if settings.peers or settings.shards:
+            security.channel_credentials()
+        for address in settings.shards:
+            check_target(address, security)
+        if settings.http_address is not None:
+            require_secure(
+                settings.http_address, insecure=self._is_page_open, instead=INSECURE_HTTP_HINT
+            )
+
     def _close_runners(self, resources: Resources) -> None:
         resources.tensors_runner.close()
         resources.store_runner.close()
         self._replication_runner.close()
-        self._snapshot_runner.close()
+        self._snapshot_runner.close(WAIT_S)
         self._upload_runner.close(WAIT_S)
         self._digest_runner.close()
+        self._check_runner.close()
+
+    def _report_damage(self, message: str) -> None:
+        """Turns a `Scrubber`'s finding into a warning of the run, if this process leads."""
+        if self.node is not None and self.node.assembled is not None:
+            self.node.assembled.engine.deps.warnings.set(Reason.STORE_CORRUPT, "store", message)
 
     async def _open_snapshots(self) -> tuple[Path | None, SnapshotUploads | None]:
         """Returns the folder in which the store pins snapshots, and what uploads them."""
@@ -189,7 +209,8 @@ class Server:
     def _shards(self, store: DiskStore, runner: Runner) -> Shards | None:
         if not (addresses := self._settings.shards):
             return None
-        process_id, store_id = secrets.token_hex(8), StoreIdentity(self._settings.store).store_id
+        process_id = secrets.token_hex(8)
+        store_id = StoreIdentity(self._settings.store, originals=store.originals).store_id
         deferred = DeferredSync(
             needs_standby=self._durability == "standby",
             sync_record=partial(runner.submit, store.sync),
@@ -233,11 +254,15 @@ class Server:
         self._redis = client
         return RedisMembership(client), RedisLease(client) if settings.peers else None
 
-    def _election(self, lease_store: LeaseStore, resources: Resources) -> Election:
+    def _election(
+        self, lease_store: LeaseStore, resources: Resources, store: DiskStore
+    ) -> Election:
         settings = self._settings
         assert self._redis is not None, "peers require Redis"
         peers = settings.peer_addresses
-        identity = StoreIdentity(settings.store, defers_sync=self._durability != "disk")
+        identity = StoreIdentity(
+            settings.store, defers_sync=self._durability != "disk", originals=store.originals
+        )
         candidate = Candidate(
             run_id=self._run.run_id,
             leader_id=secrets.token_hex(8),
@@ -258,7 +283,7 @@ class Server:
         )
 
     async def _serve(
-        self, resources: Resources, election: Election | None, store: DiskStore
+        self, resources: Resources, election: Election | None, store: DiskStore, scrubber: Scrubber
     ) -> int:
         board = Switchboard()
         node = self.node = Node(self._run, self._settings, resources, board, election)
@@ -286,7 +311,8 @@ class Server:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        beside = [asyncio.ensure_future(x) for x in (self._fail_health_on_stop(ports), delay.run())]
+        works = self._fail_health_on_stop(ports), delay.run(), scrubber.run()
+        beside = [asyncio.ensure_future(work) for work in works]
         try:
             await node.run(self._stopping, serve, resharding.run)
         finally:
@@ -296,6 +322,7 @@ class Server:
             await ports.stop()
             if page is not None:
                 await page.stop()
+        await scrubber.scrub()  # Last, because no failover may wait while the whole store is read.
         return EXIT_OK if node.finished else EXIT_TERMINATED
 
     async def _fail_health_on_stop(self, ports: Ports) -> None:

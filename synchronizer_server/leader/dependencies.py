@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from decoupled_diloco.codecs import MAX_PARTS
@@ -42,6 +42,7 @@ class Dependencies:
         shards: the processes that hold the fragments; None if this one does.
         max_parts: the most parts in which this process takes one push.
         uploads: sends snapshots to object storage; None if they stay on disk.
+        scrub: checks and repairs the store; None if it cannot be damaged.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
         addresses: addresses of all synchronizers, this one first; empty without peers.
         tape: records the tape (the event log for replay); None if recording is off.
@@ -63,6 +64,7 @@ class Dependencies:
     shards: Shards | None = None
     max_parts: int = MAX_PARTS
     uploads: SnapshotUploads | None = None
+    scrub: Callable[[], Awaitable[None]] | None = None
     on_claim: Callable[[Claim], bool] | None = None
     addresses: tuple[str, ...] = ()
     tape: TapeSession | None = None

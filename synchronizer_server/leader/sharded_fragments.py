@@ -123,6 +123,9 @@ class ShardedFragments:
         """Holds the rounds back until the shards are connected."""
         self._handle(ev.ShardsChanged(problem=_CONNECTING))
         self._spawn(self._stay_connected())
+        for view in self._shards.views:
+            subject, view.damage = f"shard {view.number}", ""
+            view.on_damage = partial(self._deps.warnings.set, Reason.STORE_CORRUPT, subject)
 
     def check_serving(self) -> None:
         """See `Fragments`."""
@@ -149,6 +152,8 @@ class ShardedFragments:
     def close(self) -> None:
         """Ends the wait of every accepted push, at the end of the term."""
         self.unpin()
+        for view in self._shards.views:
+            view.on_damage = lambda _: None
         if self.group is not None:
             self.group.on_lost, self.group = lambda _: None, None
         while self._outcomes:

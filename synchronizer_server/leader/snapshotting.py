@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -23,6 +25,8 @@ from synchronizer_server.store.manifest import Manifest
 logger = logging.getLogger(__name__)
 
 _MAX_REQUESTS: Final = 1024
+_MAX_REPEATS: Final = 2
+"""The first repetition may still begin with a round that was stored before the repair."""
 _SUBJECT: Final = "snapshot"
 
 
@@ -61,22 +65,24 @@ class SnapshotCoordinator:
         self._pinned: asyncio.Future[None] | None = None
         self._versions: tuple[str, ...] = ()
         self._awaited: dict[str, Incarnation] = {}
-        self.num_complete = self.num_failed = 0
+        self.num_complete = self.num_failed = self._num_repeats = 0
         self.complete: SnapshotName | None = None
         self.complete_since = deps.clock()
         self._last: fx.EndSnapshot | None = None
 
-    def start(self, complete: Sequence[Manifest]) -> None:
-        """Initializes from the complete snapshots in the store."""
-        if self._deps.uploads is not None:
-            # In the background, so that a failover never waits for object storage.
-            self._spawn(self._find_uploaded(self._deps.uploads))
-        elif complete:
-            self.complete = complete[-1].name
+    def start(self) -> None:
+        """Looks for earlier snapshots, in the background so that no failover waits for them."""
+        self._spawn(self._find_complete())
 
-    async def _find_uploaded(self, uploads: SnapshotUploads) -> None:
+    async def _find_complete(self) -> None:
+        deps, store = self._deps, self._deps.committer.store
+        submit = deps.committer.snapshot_runner.submit
         try:
-            complete = await uploads.complete(self._deps.settings.run_id)
+            await submit(partial(store.clean_snapshots, deps.claim.term))
+            if deps.uploads is None:
+                complete = await submit(store.snapshots)
+            else:
+                complete = await deps.uploads.complete(deps.settings.run_id)
         except DilocoError as error:
             self._warn(f"snapshots will fail until this is fixed: {error.message}")
             return
@@ -184,7 +190,19 @@ class SnapshotCoordinator:
         try:
             await asyncio.shield(pinned)
         except DilocoError as error:
-            self._handle(ev.SnapshotFailed(global_step=global_step, message=error.message))
+            await self._fail(global_step, error)
+
+    async def _fail(self, global_step: int, error: DilocoError) -> None:
+        """Ends a snapshot. One that has met damage is repeated, once the store is repaired."""
+        message, scrub = error.message, self._deps.scrub
+        if error.reason in DAMAGE and scrub is not None and self._num_repeats < _MAX_REPEATS:
+            self._num_repeats += 1
+            await scrub()
+            self._handle(ev.SnapshotWanted())
+            message += "; the store has been checked, and another snapshot follows"
+        else:
+            self._num_repeats = 0
+        self._handle(ev.SnapshotFailed(global_step=global_step, message=message))
 
     async def _keep(self, effect: fx.KeepSnapshot) -> None:
         settings, committer = self._deps.settings, self._deps.committer
@@ -199,6 +217,9 @@ class SnapshotCoordinator:
         assert self._pinned is not None, "begun before it is kept"
         try:
             await asyncio.shield(self._pinned)
+        except DilocoError:
+            return  # `_watch_pin` ends the snapshot
+        try:
             if self._deps.uploads is None:
                 await committer.snapshot_runner.submit(
                     lambda: committer.store.keep_snapshot(manifest, settings.keep_snapshots)
@@ -207,8 +228,9 @@ class SnapshotCoordinator:
                 await self._deps.uploads.upload(manifest, settings.keep_snapshots)
                 await self._drop(manifest.name)
         except DilocoError as error:
-            self._handle(ev.SnapshotFailed(global_step=effect.global_step, message=error.message))
+            await self._fail(effect.global_step, error)
         else:
+            self._num_repeats = 0
             self._handle(ev.SnapshotKept(global_step=effect.global_step))
 
     def _end(self, effect: fx.EndSnapshot) -> None:

@@ -70,6 +70,7 @@ class Resources:
         shards: the processes that hold the fragments; None if this one does.
         max_parts: the most parts in which this process takes one push.
         uploads: sends snapshots to object storage; None if they stay on disk.
+        scrub: checks the store's files and repairs them from memory; None if it has no files.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -95,6 +96,7 @@ class Resources:
     shards: Shards | None = None
     max_parts: int = MAX_PARTS
     uploads: SnapshotUploads | None = None
+    scrub: Callable[[], Awaitable[None]] | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
@@ -166,6 +168,7 @@ async def assemble(
         shards=resources.shards,
         max_parts=resources.max_parts,
         uploads=resources.uploads,
+        scrub=resources.scrub,
     )
     if resources.tape is not None:
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
@@ -286,7 +289,6 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     store, runner = resources.store, resources.store_runner
     await runner.submit(lambda: _begin_term(engine, store, loaded))
     _start(engine, store, loaded)
-    engine.snapshots.start(await runner.submit(store.snapshots))
     await engine.buffers.load()
 
 

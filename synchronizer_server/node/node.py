@@ -70,6 +70,7 @@ class Node:
             board.key = election.key
         self._serve: Callable[[], Awaitable[None]]
         self.assembled: Assembled | None = None
+        self._ended: Engine | None = None  # keeps the last term's states for a repair
         self.ended_at = 0
         self.finished = False
 
@@ -133,9 +134,18 @@ class Node:
                 if stopping.is_set():
                     return
                 await self._lead(stopping, election)
+                if not stopping.is_set():
+                    await self._drop_states()
         finally:
             await election.leadership.give_up(STOPPING)
             await cancel(ticking)
+
+    async def _drop_states(self) -> None:
+        """Repairs the store while that is possible, because a standby loads it again."""
+        if self._ended is not None and self._resources.scrub is not None:
+            self._board.follow()
+            await self._resources.scrub()
+        self._ended = None
 
     # -- following -------------------------------------------------------------------------------
 
@@ -236,6 +246,7 @@ class Node:
         if deps.tape is not None:
             engine.spawn(deps.tape.run(engine.send_to))
         engine.fragments.start()
+        engine.snapshots.start()
         engine.spawn(engine.run_timer())
         engine.spawn(run_heartbeats(engine, self._resources.membership))
         return assembled
@@ -272,7 +283,7 @@ class Node:
             engine.deps.tape.close()
         engine.deps.journal.close()
         logger.info("stopped at global step %d", self.ended_at)
-        self.assembled = None
+        self.assembled, self._ended = None, engine
 
     # -- errors for callers ----------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from synchronizer_server.shards.ranges import Workers
 from synchronizer_server.shards.session import Shard
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.volume import DiskVolume
+from synchronizer_server.tasks import cancel
 
 logger = logging.getLogger(__name__)
 
@@ -53,9 +54,9 @@ class ShardProcess:
         _check_advertised(settings.advertise)
         with contextlib.ExitStack() as stack:
             volume = stack.enter_context(contextlib.closing(DiskVolume(settings.store)))
-            tensors, store, reads = (
+            tensors, store, reads, checks = (
                 stack.enter_context(contextlib.closing(ThreadRunner(name)))
-                for name in ("tensors", "store", "reads")
+                for name in ("tensors", "store", "reads", "checks")
             )
             snapshots = ThreadRunner("snapshots")
             stack.callback(snapshots.close, WAIT_S)  # object storage must not delay a stop
@@ -68,6 +69,7 @@ class ShardProcess:
                     reads=reads,
                     snapshots=snapshots,
                     background=background.submit,
+                    checks=checks,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
                 measure=_Meter(settings).measure,
@@ -91,6 +93,7 @@ class ShardProcess:
         """
         with self._resources:
             await self._ports.start()
+            scrubbing = asyncio.ensure_future(self.shard.scrubber.run())
             try:
                 await self._ports.set_health(serving=True)
                 logger.info("waiting for a synchronizer on port %d", self.port)
@@ -99,6 +102,8 @@ class ShardProcess:
                 if self.shard.session is not None:  # its stream would outlast the ports' grace
                     await self.shard.session.aclose()
                 await self._ports.stop()
+                await cancel(scrubbing)
+                await self.shard.scrubber.scrub()
 
 
 async def run_idle(settings: ServerSettings) -> None:
@@ -113,7 +118,11 @@ async def run_idle(settings: ServerSettings) -> None:
 
 
 class _Meter:
-    """Measures the process's use of the machine, for every heartbeat."""
+    """Measures the process's use of the machine, for every heartbeat.
+
+    It asks the store's disk in the event loop on purpose. If that hangs, so would every commit, and
+    the missing heartbeats let the standby take over.
+    """
 
     def __init__(self, settings: ServerSettings) -> None:
         self._settings = settings

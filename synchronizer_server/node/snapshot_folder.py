@@ -1,9 +1,10 @@
-"""Checks that a run may use its folder of snapshots, without depending on object storage."""
+"""Checks that a run may use its folder of snapshots, without depending on that folder."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,10 +20,10 @@ from synchronizer_server.store.snapshots import DiskSnapshots
 logger = logging.getLogger(__name__)
 
 NEW_RUN_WAIT_S: Final = 5.0
-"""Longest wait for object storage with an empty store, when a wrong setting is most likely."""
+"""Longest wait for the folder with an empty store, when a wrong setting is most likely."""
 
 WAIT_S: Final = 1.0
-"""Longest wait for object storage while learners may be waiting."""
+"""Longest wait for the folder while learners may be waiting."""
 
 
 class SnapshotFolder:
@@ -34,7 +35,7 @@ class SnapshotFolder:
         location: the folder or URL; None for the folder within the store.
         store: directory of the store.
         run_id: the run.
-        runner: calls object storage.
+        runner: reads the folder, and runs nothing that a round waits for.
     """
 
     def __init__(
@@ -61,15 +62,15 @@ class SnapshotFolder:
 
     async def _check(self, wait_s: float, *, any_owner: bool) -> None:
         location = self._location
-        if not isinstance(location, Url):
-            if not any_owner and location is not None:
-                snapshots = DiskSnapshots(StorePaths(self._store, 0, location))
-                await self._runner.submit(snapshots.check_owner)
+        check: Callable[[], None]
+        if isinstance(location, Url):
+            objects.require_backend(location)  # The slow import must not use up the wait.
+            owner = None if any_owner else self._store
+            check = partial(RemoteSnapshots(location).check, self._run_id, owner)
+        elif location is None or any_owner:
             return
-        objects.require_backend(location)  # The slow import must not use up the wait.
-        check = partial(
-            RemoteSnapshots(location).check, self._run_id, None if any_owner else self._store
-        )
+        else:
+            check = DiskSnapshots(StorePaths(self._store, 0, location)).check_owner
         try:
             await asyncio.wait_for(self._runner.submit(check), wait_s)
         except TimeoutError:

@@ -43,6 +43,8 @@ class ShardView:
         num_parameters: the elements in its ranges; 0 until the layout is known.
         num_rounds: rounds that it has logged.
         num_relayed: ranges of pushes that reached it through this synchronizer.
+        damage: the damaged file that it last reported; empty if its files are intact.
+        on_damage: called with ``damage`` when that changes.
     """
 
     number: int
@@ -54,6 +56,8 @@ class ShardView:
     num_parameters: int = 0
     num_rounds: int = 0
     num_relayed: int = 0
+    damage: str = ""
+    on_damage: Callable[[str], None] = lambda _: None
 
     def blame(self, error: DilocoError) -> DilocoError:
         """Records a failure, and returns it with the name of the shard."""
@@ -191,6 +195,9 @@ class ShardLink:
             if not view.is_connected and view.error is not None and view.error.entry.retry:
                 view.error = None  # it is back, even if another shard is still missing
             view.info, view.is_connected = response.info, True
+            if not response.number and response.message != view.damage:
+                view.damage = response.message
+                view.on_damage(view.damage)
         if not response.number:
             on_message(response)
         elif response.number in self._results:

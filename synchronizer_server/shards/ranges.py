@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing
+import threading
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -29,6 +30,7 @@ from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, Outgoing
 from synchronizer_server.store.log_policy import is_checkpoint_due, max_catch_up_bytes
 from synchronizer_server.store.logs import Background
+from synchronizer_server.store.scrubbing import Check, Damage
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
@@ -49,6 +51,7 @@ class Workers:
         reads: prepares files for other processes, which must not delay a round.
         snapshots: writes and reads snapshots, which may wait for the network.
         background: writes checkpoints and removes files.
+        checks: looks for damage, which may take long; by default ``reads``.
     """
 
     tensors: Runner
@@ -56,6 +59,7 @@ class Workers:
     reads: Runner
     snapshots: Runner
     background: Background
+    checks: Runner | None = None
 
 
 class Ranges:
@@ -89,6 +93,7 @@ class Ranges:
         self.prepared: dict[int, Merged] = {}
         self._store, self._workers, self._checkpoint_every = store, workers, checkpoint_every
         self._is_checkpointing = False
+        self._writing = threading.Lock()  # A repair may write the checkpoint that is in flight.
         self._history = UpdateHistory(num_retained)
         nothing = ShardedState.of(_NOT_LOADED, share.num_shards)
         self._history.start([_NOT_LOADED] * layout.num_fragments, [nothing] * layout.num_fragments)
@@ -248,12 +253,40 @@ class Ranges:
 
     def _checkpoint(self, file: RangeFile, state: FragmentState) -> None:
         try:
-            self._store.write(file, encode_checkpoint(file, state), None)
+            with self._writing:
+                self._store.write(file, encode_checkpoint(file, state), None)
             reach(FaultPoint.AFTER_CHECKPOINT)
         except DilocoError as error:
             logger.warning("%s was not written, so the log grows: %s", file.name, error.message)
         finally:
             self._is_checkpointing = False
+
+    # -- damage -----------------------------------------------------------------------------------
+
+    def checks(self) -> Iterator[Check]:
+        """Yields the checks of the files behind each current version, for a `Scrubber`."""
+        for fragment in range(self.layout.num_fragments):
+            if (version := self.version(fragment)) != _NOT_LOADED:
+                yield partial(self._check, self._file(fragment, version), self.state(fragment))
+
+    def _check(self, target: RangeFile, state: FragmentState) -> Damage | None:
+        file = None
+        try:
+            for file in self._store.files_leading_to(target):
+                self._store.check(file)
+        except DilocoError as error:
+            return Damage(error.message, partial(self._repair, file, target, state))
+        return None
+
+    def _repair(self, damaged: RangeFile | None, target: RangeFile, state: FragmentState) -> bool:
+        """Checkpoints a version, so that neither it nor a later one needs the damaged file."""
+        current = self._file(target.fragment, self.version(target.fragment))
+        with suppress(DilocoError):  # A log that cannot even be followed needs the checkpoint too.
+            if damaged not in self._store.files_leading_to(current):
+                return False
+        with self._writing:
+            self._store.write(target, encode_checkpoint(target, state), None)
+        return True
 
     # -- earlier versions -------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ import dataclasses
 import json
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final
@@ -22,6 +22,7 @@ from decoupled_diloco.rpc.channel import MAX_LISTING_MESSAGE_BYTES
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
 from decoupled_diloco.values.urls import path_or_url
@@ -32,6 +33,7 @@ from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.shards.transfer import Incoming, receive_files, responses_of
 from synchronizer_server.store.remembering import remembering_last
 from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.scrubbing import Check, Scrubber
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
@@ -60,6 +62,8 @@ class Shard:
         session: the connection to its synchronizer, if there is one.
         totals: the bytes that it has moved.
         failure: completes with an error that only a restart can clear.
+        scrubber: checks and repairs its files.
+        damage: the scrubber's last finding, which heartbeats carry; empty after a pass without any.
     """
 
     def __init__(
@@ -78,6 +82,18 @@ class Shard:
         self.session: Session | None = None
         self.totals = pb.ShardInfo()
         self.failure: asyncio.Future[DilocoError] = asyncio.Future()
+        self.damage = ""
+        self.scrubber = Scrubber(
+            self._checks,
+            reader=workers.checks or workers.reads,
+            writer=workers.store,
+            report=partial(setattr, self, "damage"),
+        )
+
+    def _checks(self) -> Iterator[Check]:
+        if self.ranges is not None:
+            yield from self.ranges.checks()
+            yield from self.store.checks()
 
     def info(self) -> pb.ShardInfo:
         """Returns what the shard reports about itself."""
@@ -233,7 +249,9 @@ class Session:
             await asyncio.sleep(self._hello.timeout_seconds / BEATS_PER_TIMEOUT)
             staged = {} if self.rounds is None else self.rounds.staged_bytes()
             self._outbox.put_nowait(
-                pb.ControlResponse(info=self._shard.info(), staged_bytes=staged)
+                pb.ControlResponse(
+                    info=self._shard.info(), staged_bytes=staged, message=self._shard.damage
+                )
             )
 
     async def _read(self, requests: AsyncIterator[pb.ControlRequest]) -> None:
@@ -355,7 +373,12 @@ class Session:
         if not order.folder.token:
             raise malformed("only a snapshot with the leader's marker may be written")
         snapshot = await self._open_snapshot(order.folder, self._share.num_shards)
-        await ranges.save(order.fragment, version_from(order.version), snapshot)
+        try:
+            await ranges.save(order.fragment, version_from(order.version), snapshot)
+        except DilocoError as error:
+            if error.reason in DAMAGE:  # The leader will repeat the snapshot.
+                await self._shard.scrubber.scrub()
+            raise
         return pb.ControlResponse()
 
     async def _restore(self, ranges: Ranges, order: pb.SnapshotRange) -> pb.ControlResponse:

@@ -7,6 +7,7 @@ import logging
 import threading
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from io import BufferedIOBase
 from pathlib import Path
 from typing import Final
@@ -29,7 +30,9 @@ from decoupled_diloco.storage.range_files import (
 )
 from decoupled_diloco.storage.store_format import SHARDED_FORMAT, seal, unseal
 from synchronizer_server.shards.volume import Volume
+from synchronizer_server.store.checking import check_range_file, holds
 from synchronizer_server.store.files import storage_errors
+from synchronizer_server.store.scrubbing import Check, Damage
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +60,8 @@ class RangeStore:
         self.defers_sync = False
         for file in filter(None, map(RangeFile.parse, volume.names())):
             self._files[file.share, file.fragment].add(file)
-        self.store_id = self._read_if_exists(_STORE_ID).decode(errors="replace")
+        self._originals = {x: self._read_if_exists(x) for x in (_IDENTITY, _STORE_ID)}
+        self.store_id = self._originals[_STORE_ID].decode(errors="replace")
 
     @property
     def has_rounds(self) -> bool:
@@ -71,7 +75,7 @@ class RangeStore:
     def open_run(self, run_id: str, fingerprint: str) -> None:
         """Binds the store to a run and a layout. Raises RUN_MISMATCH if it has another's rounds."""
         identity = seal({"format": SHARDED_FORMAT, "run_id": run_id, "layout": fingerprint})
-        kept = self._read_if_exists(_IDENTITY)
+        kept = self._originals[_IDENTITY]
         if kept == identity:
             return
         if kept and self.has_rounds:
@@ -80,12 +84,29 @@ class RangeStore:
             why = f"its store holds {what}; give this shard the run's store, or an empty directory"
             raise DilocoError(Reason.RUN_MISMATCH, why)
         self._volume.write(_IDENTITY, [identity])
+        self._originals[_IDENTITY] = identity
 
     def bind(self, store_id: str) -> None:
         """Records that its files belong to the run in a synchronizer's store."""
         if store_id != self.store_id:
             self._volume.write(_STORE_ID, [store_id.encode()])
-            self.store_id = store_id
+            self.store_id, self._originals[_STORE_ID] = store_id, store_id.encode()
+
+    def checks(self) -> list[Check]:
+        """Returns the checks of the files that hold no range, for a `Scrubber`."""
+        return [partial(self._check_original, x) for x, data in self._originals.items() if data]
+
+    def _check_original(self, name: str) -> Damage | None:
+        with contextlib.suppress(OSError), self._volume.open(name) as content:
+            if holds(content, self._originals[name]):
+                return None
+        return Damage(f"{name} is damaged or missing", partial(self._repair_original, name))
+
+    def _repair_original(self, name: str) -> bool:
+        if self._check_original(name) is None:
+            return False
+        self._volume.write(name, [self._originals[name]])
+        return True
 
     def _read_if_exists(self, name: str) -> bytes:
         with (
@@ -128,6 +149,11 @@ class RangeStore:
         before = self.rebuild(target._replace(position=self._base_of(entry)))
         with self._reading(entry) as content:
             return apply_file(entry, content, before)
+
+    def check(self, file: RangeFile) -> None:
+        """Compares a file with its checksum."""
+        with self._reading(file) as content:
+            check_range_file(file, content)
 
     def read(self, file: RangeFile) -> bytes:
         """Returns the contents of a file, unchecked."""

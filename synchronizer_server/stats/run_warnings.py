@@ -89,6 +89,13 @@ class RunWarnings:
             logger.info("%s: %s is resolved", subject, reason)
             self._write("warning_resolved", reason, subject)
 
+    def set(self, reason: Reason, subject: str, message: str) -> None:
+        """Warns, or resolves the warning if the message is empty."""
+        if message:
+            self.warn(reason, subject, message)
+        else:
+            self.resolve(reason, subject)
+
     def to_messages(self) -> list[admin_pb2.RunWarning]:
         """Returns the list, oldest first."""
         now = self._clock()

@@ -178,14 +178,15 @@ class RoundStore(Protocol):
         """Keeps a cut as the store's part of the snapshot that is named after it.
 
         The snapshot is incomplete until ``keep_snapshot``. This may copy the whole model, so it may
-        run beside commits, as may ``keep_snapshot`` and ``drop_snapshot``.
+        run beside commits, as may the other methods for snapshots. No other method uses the folder
+        of the snapshots, which may hang.
 
         Raises:
             DilocoError: ``DISK_FULL`` or ``STORAGE_FAILED``; nothing of it counts then.
         """
 
     def keep_snapshot(self, manifest: Manifest, keep: int) -> None:
-        """Makes a pinned snapshot complete, then removes those that it outdates.
+        """Verifies a pinned snapshot, makes it complete, and removes those that it outdates.
 
         Args:
             manifest: names the snapshot and its learners.
@@ -193,11 +194,19 @@ class RoundStore(Protocol):
                 are removed.
 
         Raises:
-            DilocoError: as ``pin``; the earlier snapshots are unchanged.
+            DilocoError: as ``pin``; ``STORE_CORRUPT`` or ``STORE_LOST`` if a file of it is damaged.
+                The earlier snapshots are then unchanged.
         """
 
     def drop_snapshot(self, name: SnapshotName) -> None:
         """Removes a snapshot that is not to be completed; a missing one is fine.
+
+        Raises:
+            DilocoError: ``STORAGE_FAILED``.
+        """
+
+    def clean_snapshots(self, term: int) -> None:
+        """Removes the snapshots that the terms before ``term`` have left incomplete.
 
         Raises:
             DilocoError: ``STORAGE_FAILED``.

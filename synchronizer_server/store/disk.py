@@ -33,9 +33,12 @@ whose fragments are in shards, see `synchronizer_server.shards.syncing`.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
-from collections.abc import Callable, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Final, get_args
 
@@ -44,7 +47,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
-from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
+from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.urls import Url
@@ -59,9 +62,17 @@ from synchronizer_server.store.base import (
     check_install,
     is_seeded_again,
 )
+from synchronizer_server.store.checking import check_log, holds
 from synchronizer_server.store.disk_files import DiskFiles
-from synchronizer_server.store.envelope import Durability, Envelope, encode_record, encode_run
+from synchronizer_server.store.envelope import (
+    Durability,
+    Envelope,
+    decode_record,
+    encode_record,
+    encode_run,
+)
 from synchronizer_server.store.files import (
+    Originals,
     WriterLock,
     make_directory,
     read_if_exists,
@@ -84,6 +95,7 @@ from synchronizer_server.store.logs import (
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
 from synchronizer_server.store.run_file import read_run
+from synchronizer_server.store.scrubbing import Check, Damage
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 from synchronizer_server.store.snapshots import DiskSnapshots
 
@@ -110,6 +122,9 @@ class DiskStore(RoundStore):
         snapshots: directory of the snapshots, which synchronizers of a run may share; within the
             store by default.
         origin: see `DiskSnapshots`.
+
+    Attributes:
+        originals: the small files that `checks` covers. Others add theirs, in the store's runner.
 
     Raises:
         DilocoError: ``STORE_LOCKED`` when another process writes there, ``STORAGE_FAILED``,
@@ -154,6 +169,10 @@ class DiskStore(RoundStore):
         self._term_began_at = 0  # a global step, as far as this process knows
         self._gone_back = False  # from restore_snapshot until begin_term
         self._restored_buffers: BufferSet | None = None
+        self._description: RunDescription | None = None  # valid while the store is loaded
+        # The tip's states, for repairs. Weak, or a standby that catches up would hold two models.
+        self._states = weakref.WeakValueDictionary[int, FragmentState]()
+        self.originals: Originals = {}
         make_directory(self._paths.directory)
         self._lock = WriterLock(self._paths.lock)
         try:
@@ -166,7 +185,13 @@ class DiskStore(RoundStore):
 
     def read_run(self) -> RunDescription | None:
         """See ``RoundStore.read_run``."""
-        return read_run(self._paths, self._run_id)
+        return self._description if self._loaded else self._read_run()
+
+    def _read_run(self) -> RunDescription | None:
+        self._description = read_run(self._paths, self._run_id)
+        if (data := read_if_exists(self._paths.run)) is not None:
+            self.originals[self._paths.run] = (data,)
+        return self._description
 
     def open_run(self, description: RunDescription) -> RunDescription:
         """See ``RoundStore.open_run``."""
@@ -177,10 +202,10 @@ class DiskStore(RoundStore):
         steps = [global_step for _, global_step, _ in self._paths.records()]
         if kept is None or not steps or is_seeded_again(kept, description, max(steps)):
             if not steps:
-                self._discard([self._paths.buffers])  # of a model that was never seeded
+                self._discard_buffers()  # of a model that was never seeded
             path = self._paths.run
             write_durably(path, encode_run(self._run_id, description))
-            kept = self.read_run()
+            kept = self._read_run()
             assert kept is not None, "it was written this instant"
         return kept
 
@@ -204,6 +229,7 @@ class DiskStore(RoundStore):
         self._term, self._kept, self._loaded, self._written = None, [], False, ()
         self._gone_back, self._restored_buffers, self._stored = False, None, None
         self._logs.start(None)
+        self._states.clear()
         self.read_run()  # reports another run's store, or a missing description, first
         self._kept, fragments = load_lineage(self._paths, self._run_id, in_memory=in_memory)
         self._loaded = True
@@ -211,6 +237,7 @@ class DiskStore(RoundStore):
         if (tip := self._tip) is None:
             return None
         self._logs.start(tip.record, tip.logs, tip.num_shards)
+        self._states.update(fragments if in_memory else {})
         self._term_began_at = tip.record.global_step
         self._end_first_install()
         if not tip.forced:  # an earlier process may have left it unsynced
@@ -231,7 +258,6 @@ class DiskStore(RoundStore):
         check_begin(term, record, tip=tip.record if tip else None, highest_term=self.highest_term())
         make_directory(self._paths.term(term))
         self._term = term
-        self._snapshots.clean()
         if record is None:
             return
         try:
@@ -337,16 +363,20 @@ class DiskStore(RoundStore):
         self._kept.append(envelope)
         self._files.discard_drafts(record)
         self._logs.committed(record, logs, fragments)
-        # Each commit looks for all checkpoints, and for the log of the fragment that is next.
-        following = logs[(record.global_step + 1) % len(logs)].entries if logs else ()
-        watched = (*(log.checkpoint for log in logs), *following)
-        self._written = (path, *map(self._paths.file, watched))
+        self._states.update(fragments)
+        self._watch(record, logs)
         try:
             self._end_first_install()
             self._prune()
         except DilocoError as error:  # the commit stands
             self._stored = None
             logger.warning("old rounds could not be removed yet: %s", error.message)
+
+    def _watch(self, record: RoundRecord, logs: Sequence[FragmentLog]) -> None:
+        """Has the next commit look for the record, all checkpoints and its own fragment's log."""
+        following = logs[(record.global_step + 1) % len(logs)].entries if logs else ()
+        watched = (*(log.checkpoint for log in logs), *following)
+        self._written = (self._record_path(record), *map(self._paths.file, watched))
 
     def _envelope(
         self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int, *, forced: bool
@@ -441,19 +471,26 @@ class DiskStore(RoundStore):
 
     def read_buffers(self) -> BufferSet | None:
         """See ``RoundStore.read_buffers``."""
-        return _read_buffers(self._paths.buffers)
+        if (buffers := _read_buffers(self._paths.buffers)) is not None:
+            self.originals[self._paths.buffers] = buffers.file_parts()
+        return buffers
 
     def keep_buffers(self, buffers: BufferSet) -> None:
         """See ``RoundStore.keep_buffers``."""
         self._check_there()
         write_durably(self._paths.buffers, *buffers.file_parts())
+        self.originals[self._paths.buffers] = buffers.file_parts()
+
+    def _discard_buffers(self) -> None:
+        self.originals.pop(self._paths.buffers, None)
+        self._discard([self._paths.buffers])
 
     def _restore_buffers(self) -> None:
         """Replaces the buffers by those of the snapshot that the new term began on."""
         buffers, self._restored_buffers, self._gone_back = self._restored_buffers, None, False
         try:
             if buffers is None:
-                self._discard([self._paths.buffers])
+                self._discard_buffers()
             else:
                 self.keep_buffers(buffers)
         except DilocoError as error:  # the term has begun, and the next offer replaces them
@@ -464,6 +501,7 @@ class DiskStore(RoundStore):
     def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""
         record = cut.record
+        read_run(self._paths, self._run_id)  # Damage would look like another run's snapshots.
         envelope = self._envelope(record, cut.logs, cut.num_shards, forced=True)
         self._snapshots.pin(SnapshotName(record.term, record.global_step), envelope)
 
@@ -474,6 +512,10 @@ class DiskStore(RoundStore):
     def drop_snapshot(self, name: SnapshotName) -> None:
         """See ``RoundStore.drop_snapshot``."""
         self._snapshots.drop(name)
+
+    def clean_snapshots(self, term: int) -> None:
+        """See ``RoundStore.clean_snapshots``."""
+        self._snapshots.clean(term)
 
     def snapshots(self) -> list[Manifest]:
         """See ``RoundStore.snapshots``."""
@@ -499,6 +541,76 @@ class DiskStore(RoundStore):
         self._loaded = self._gone_back = True
         self._restored_buffers = buffers
         return envelope.record, fragments
+
+    # -- damage -----------------------------------------------------------------------------------
+
+    def checks(self) -> Iterator[Check]:
+        """Yields the checks of all files that a restart needs, for a `Scrubber`."""
+        for tip in self._kept[-1:] if self._loaded else ():
+            yield from (partial(self._check_fragment, x) for x in range(len(tip.logs)))
+            yield self._check_record
+            yield from (partial(self._check_original, path) for path in list(self.originals))
+
+    def _check_fragment(self, fragment: int) -> Damage | None:
+        try:
+            for tip in self._kept[-1:]:
+                for log in tip.logs[fragment : fragment + 1]:
+                    check_log(log, self._files.open)
+        except UnusableFileError as error:
+            problem = f"{self._paths.file(error.file)} {error.problem}"
+            return Damage(problem, partial(self._repair_fragment, error.file))
+        return None
+
+    def _repair_fragment(self, file: FileId) -> bool:
+        """Replaces a fragment's whole log by a checkpoint, since old entries are not in memory."""
+        if (tip := self._tip) is None or not any(file in log.files for log in tip.logs):
+            return False
+        self._lock.check(self._paths.lock)
+        if (state := self._states.get(file.fragment)) is None:
+            raise DilocoError(Reason.STORE_CORRUPT, "its fragment is being replaced in memory")
+        self._thread.submit(lambda: None).result()  # It may be writing the same checkpoint.
+        logs = self._logs.write_checkpoint(file.fragment, state)
+        self._unsynced.difference_update(map(self._paths.file, tip.logs[file.fragment].files))
+        self._rewrite_tip(logs)
+        return True
+
+    def _check_record(self) -> Damage | None:
+        for tip in self._kept[-1:]:
+            path = self._record_path(tip.record)
+            try:
+                decode_record(read_if_exists(path) or b"")
+            except DilocoError:
+                return Damage(f"{path} is damaged or missing", partial(self._repair_record, tip))
+        return None
+
+    def _repair_record(self, damaged: Envelope) -> bool:
+        if damaged is not self._tip or not self._loaded:
+            return False
+        self._lock.check(self._paths.lock)
+        self._rewrite_tip(damaged.logs)
+        return True
+
+    def _rewrite_tip(self, logs: Sequence[FragmentLog]) -> None:
+        """Stores the newest record again. It is as durable as before, and so are the files."""
+        envelope = dataclasses.replace(self._kept[-1], logs=tuple(logs))
+        write_durably(self._record_path(envelope.record), encode_record(envelope))
+        self._kept[-1] = envelope
+        if logs:
+            self._logs.replace(logs)
+        self._watch(envelope.record, logs)
+
+    def _check_original(self, path: Path) -> Damage | None:
+        with contextlib.suppress(OSError), path.open("rb") as content:
+            if holds(content, *self.originals.get(path, ())):
+                return None
+        return Damage(f"{path} is damaged or missing", partial(self._repair_original, path))
+
+    def _repair_original(self, path: Path) -> bool:
+        if path not in self.originals or self._check_original(path) is None:
+            return False
+        self._lock.check(self._paths.lock)
+        write_durably(path, *self.originals[path])
+        return True
 
     # -- writing, in parts ------------------------------------------------------------------------
 

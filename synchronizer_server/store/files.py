@@ -22,6 +22,9 @@ TEMPORARY_SUFFIX: Final = ".tmp"
 _DIRECT_BUFFER_BYTES: Final = 1 << 22
 _SLICE_BYTES: Final = 1 << 20
 
+Originals = dict[Path, tuple[bytes, ...]]
+"""The parts of small files, as they were last written or read, from which they can be repaired."""
+
 Pause = Callable[[float], None]
 """Called between the slices of a write, with the seconds that the last one took."""
 

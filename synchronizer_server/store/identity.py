@@ -13,6 +13,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store.files import (
+    Originals,
     make_directory,
     read_if_exists,
     write_durably,
@@ -47,12 +48,16 @@ class StoreIdentity:
     Args:
         root: directory of the store.
         defers_sync: whether this process acknowledges or publishes rounds without syncing them.
+        originals: receives the file's contents at every change.
 
     Raises:
         DilocoError: ``STORE_CORRUPT`` for an invalid file, ``STORAGE_FAILED``, ``DISK_FULL``.
     """
 
-    def __init__(self, root: Path, *, defers_sync: bool = False) -> None:
+    def __init__(
+        self, root: Path, *, defers_sync: bool = False, originals: Originals | None = None
+    ) -> None:
+        self._originals = {} if originals is None else originals
         self._path, self._defers_sync = root / "identity.json", defers_sync
         make_directory(root)
         data = read_if_exists(self._path)
@@ -61,6 +66,7 @@ class StoreIdentity:
             self._write(self._flags)
         else:
             self.store_id, self._flags = self._read(data)
+            self._originals[self._path] = (data,)
         # The first record is always synced, so an empty store has lost nothing.
         is_empty = self.may_have_lost_rounds and not StorePaths(root, 0).records()
         if is_empty or (defers_sync and not self._flags.unsynced_in_boot):
@@ -118,7 +124,8 @@ class StoreIdentity:
             fields["word_term"] = flags.forced_term
         if flags.unsynced_in_boot:
             fields["unsynced_in_boot"] = flags.unsynced_in_boot
-        write_durably(self._path, json.dumps(fields).encode())
+        write_durably(self._path, data := json.dumps(fields).encode())
+        self._originals[self._path] = (data,)
 
     def _read(self, data: bytes) -> tuple[str, Flags]:
         try:

@@ -239,6 +239,22 @@ class Logs:
             if self._writing is None and self._is_due(logs[fragment], len(logs)):
                 self._begin_checkpoint(logs[fragment].entries[-1], state, record)
 
+    def write_checkpoint(self, fragment: int, state: FragmentState) -> tuple[FragmentLog, ...]:
+        """Checkpoints a fragment's newest version, and returns the logs that name only that file.
+
+        No background checkpoint may be in flight. Raises as `Files.write`.
+        """
+        tip = self.cut()
+        self.created.add(file := checkpoint_id(tip.record, fragment))
+        log = self._checkpoint(file, state, tip.record, sync=True)
+        return (*tip.logs[:fragment], log, *tip.logs[fragment + 1 :])
+
+    def replace(self, logs: Sequence[FragmentLog]) -> None:
+        """Notes that the newest record has been stored again, with these logs."""
+        self._tip = self.hold(record := self.cut().record, logs)
+        for fragment, newest in enumerate(zip(record.versions, logs, strict=True)):
+            self._recent[fragment] = (*self._recent[fragment][:-1], newest)
+
     def hold(self, record: RoundRecord, logs: Sequence[FragmentLog], num_shards: int = 1) -> Cut:
         """Returns a cut whose files are `needed` while it lives."""
         cut = Cut(record, tuple(logs), self._files, num_shards)

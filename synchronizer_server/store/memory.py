@@ -120,8 +120,6 @@ class MemoryStore(RoundStore):
             self._newest, self._buffers = self._pinned[self._restored]
             self._logs.start(self._newest.record, self._newest.logs, self._newest.num_shards)
             self._restored = None
-        for name in [name for name in self._pinned if name not in self._manifests]:
-            self.drop_snapshot(name)
         self._term = term
         self._highest_term = max(self._highest_term, term)
         if record is not None:
@@ -203,6 +201,11 @@ class MemoryStore(RoundStore):
         """See ``RoundStore.drop_snapshot``."""
         self._pinned.pop(name, None)
         self._manifests.pop(name, None)
+
+    def clean_snapshots(self, term: int) -> None:
+        """See ``RoundStore.clean_snapshots``."""
+        for name in [x for x in self._pinned if x not in self._manifests and x.term < term]:
+            self.drop_snapshot(name)
 
     def snapshots(self) -> list[Manifest]:
         """See ``RoundStore.snapshots``."""

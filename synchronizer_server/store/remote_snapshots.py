@@ -28,7 +28,7 @@ from synchronizer_server.store.envelope import encode_manifest
 from synchronizer_server.store.files import make_directory, storage_errors
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import listing
-from synchronizer_server.store.snapshots import check_ranges_written, manifest_in, retained
+from synchronizer_server.store.snapshots import check_written, manifest_in, retained
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class RemoteSnapshots:
         # The leader of a later term may have pruned the files, taking them for abandoned.
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()
-        check_ranges_written(source, folder)
+        check_written(source, folder)
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
         kept = retained([*others, name], keep, source)
         try:

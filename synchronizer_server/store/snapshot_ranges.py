@@ -19,7 +19,6 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.fragment_files import checksum_of
 from decoupled_diloco.storage.range_files import Position, RangeFile, apply_file, using
 from decoupled_diloco.storage.snapshots import MANIFEST
 from decoupled_diloco.storage.store_format import (
@@ -27,10 +26,10 @@ from decoupled_diloco.storage.store_format import (
     SHARDED_FORMAT,
     described_layout,
     seal,
-    unseal,
 )
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.store.checking import check_range_file
 from synchronizer_server.store.envelope import Envelope, decode_run
 from synchronizer_server.store.files import (
     read_if_exists,
@@ -131,14 +130,14 @@ class SnapshotRanges:
                 raise ValueError("it holds a range of another length")
         return state
 
-    def verify(self, envelope: Envelope, pinned: Path, *, reads: bool) -> None:
-        """Raises STORE_LOST if a range is missing. A snapshot without shards passes.
+    def verify(self, envelope: Envelope, pinned: Path) -> None:
+        """Raises STORE_LOST or STORE_CORRUPT for a range. A snapshot without shards passes.
+
+        Objects are not downloaded for this. Their checksums are compared when they are read.
 
         Args:
             envelope: the snapshot's record.
             pinned: a local folder with the snapshot's description of the run.
-            reads: whether to compare the checksums too, and raise STORE_CORRUPT. Objects are never
-                downloaded for that; they are checked when they are read.
         """
         if envelope.num_shards == 1:
             return
@@ -150,18 +149,10 @@ class SnapshotRanges:
                 file = self.file(part.shard, fragment, version)
                 with storage_errors(Path(file.name)), using(file):
                     if isinstance(path := self.folder / file.name, Path):
-                        (_compare_checksum if reads else Path.stat)(path)
+                        with path.open("rb") as content:
+                            check_range_file(file, content)
                     elif file.name not in uploaded:
                         raise FileNotFoundError(file.name)
-
-
-def _compare_checksum(path: Path) -> None:
-    """Checks a checkpoint block by block, because a range may not fit into this process."""
-    with path.open("rb") as content:
-        facts = unseal(content.readline(objects.BLOCK_BYTES), (SHARDED_FORMAT,))
-        checksum = checksum_of(iter(lambda: content.read(objects.BLOCK_BYTES), b""))
-    if (facts["name"], facts["content_checksum"]) != (path.name, checksum):
-        raise ValueError("its name or checksum differs from what was written")
 
 
 def _marker(token: str) -> str:

@@ -25,7 +25,9 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
-from decoupled_diloco.storage.fragment_log import FileId
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
+from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
@@ -37,10 +39,12 @@ from decoupled_diloco.storage.snapshots import (
 from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import snapshot_missing
+from synchronizer_server.store.checking import check_log
 from synchronizer_server.store.envelope import (
     Envelope,
     decode_manifest,
     decode_record,
+    decode_run,
     encode_manifest,
     encode_record,
 )
@@ -109,18 +113,19 @@ class DiskSnapshots:
         write_durably(directory / record_name(name.global_step), record)
 
     def keep(self, manifest: Manifest, keep: int) -> None:
-        """Writes the manifest, then tries to remove the snapshots that are no longer kept.
+        """Verifies a snapshot, writes its manifest, and tries to remove those no longer kept.
 
         Raises:
-            DilocoError: as `pin`.
+            DilocoError: as `pin` and `check_written`.
         """
         self.check_owner()
         directory = self._directory(manifest.name)
-        check_ranges_written(directory, directory)
+        check_written(directory, directory)
         write_durably(directory / MANIFEST, encode_manifest(manifest))
         complete = [found.name for found in self.complete()]
         kept = retained(complete, keep, directory)
-        self._remove_all(name for name in self._own_names() if name not in kept)
+        # If this call has hung across a failover, a later name may be the new leader's.
+        self._remove_all(x for x in self._own_names() if x not in kept and x < manifest.name)
 
     def drop(self, name: SnapshotName) -> None:
         """Removes a snapshot, its manifest first. Another run's complete snapshot stays.
@@ -140,11 +145,10 @@ class DiskSnapshots:
                 sync_path(directory)
             shutil.rmtree(directory)
 
-    def clean(self) -> None:
-        """Removes the incomplete snapshots that a crash has left."""
-        self._remove_all(
-            name for name in self._own_names() if not (self._directory(name) / MANIFEST).exists()
-        )
+    def clean(self, term: int) -> None:
+        """Removes the incomplete snapshots of the terms before ``term``."""
+        earlier = (name for name in self._own_names() if name.term < term)
+        self._remove_all(x for x in earlier if not (self._directory(x) / MANIFEST).exists())
 
     def complete(self) -> list[Manifest]:
         """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped.
@@ -181,7 +185,7 @@ class DiskSnapshots:
                 raise DilocoError(
                     Reason.STORE_CORRUPT, f"{path} holds a record that does not match its name"
                 )
-            self.ranges(name, envelope.num_shards).verify(envelope, directory, reads=True)
+            self.ranges(name, envelope.num_shards).verify(envelope, directory)
             return envelope, StoredFragments(envelope, lambda file: directory / file.name).checked()
         except DilocoError as error:
             raise DilocoError(
@@ -267,10 +271,23 @@ def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[S
     return {*names[-keep:], new}
 
 
-def check_ranges_written(pinned: Path, folder: Path | Url) -> None:
-    """Raises DilocoError STORE_LOST if ``folder`` lacks a range of the snapshot in ``pinned``."""
+def check_written(pinned: Path, folder: Path | Url) -> None:
+    """Reads back the synchronizer's files in ``pinned``, and the shards' in ``folder``.
+
+    Raises:
+        DilocoError: ``STORE_CORRUPT``, ``STORE_LOST`` or ``STORAGE_FAILED``.
+    """
     envelope = _record_in(pinned)
-    SnapshotRanges(folder, envelope.num_shards).verify(envelope, pinned, reads=False)
+    with storage_errors(pinned):
+        read_file(pinned / RUN_FILE, decode_run)
+    if (buffers := read_if_exists(pinned / BUFFERS_FILE)) is not None:
+        BufferSet.from_file(buffers, pinned / BUFFERS_FILE)
+    try:
+        for log in envelope.logs:
+            check_log(log, lambda file: (pinned / file.name).open("rb"))
+    except UnusableFileError as error:
+        raise DilocoError(error.reason, f"{error.file.name} {error.problem}") from error
+    SnapshotRanges(folder, envelope.num_shards).verify(envelope, pinned)
 
 
 def _record_in(pinned: Path) -> Envelope:

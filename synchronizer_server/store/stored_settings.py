@@ -21,7 +21,7 @@ from decoupled_diloco.storage.run_identity import parent_of
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
-from synchronizer_server.store.files import read_if_exists, sync_path, write_atomic
+from synchronizer_server.store.files import Originals, read_if_exists, sync_path, write_atomic
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.run_layout import layout_from
@@ -103,8 +103,10 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
     layout_from(description, settings)
 
 
-def record_settings(store: Path, settings: RunSettings) -> None:
-    """Writes the `STORED` settings where they differ; the caller holds the store's lock.
+def record_settings(store: Path, settings: RunSettings) -> Originals:
+    """Writes the `STORED` settings where they differ, and returns the file.
+
+    The caller holds the store's lock.
 
     Raises:
         DilocoError: STORAGE_FAILED, DISK_FULL.
@@ -113,6 +115,7 @@ def record_settings(store: Path, settings: RunSettings) -> None:
     if data != read_if_exists(store / _FILE):
         write_atomic(store / _FILE, data, sync=True)
         sync_path(store)
+    return {store / _FILE: (data,)}
 
 
 def _conflicts(stored: Mapping[str, Any], settings: RunSettings) -> Iterator[str]:

@@ -288,8 +288,7 @@ SHARD_MUTANTS = (
     Mutant("a_failed_log_entry_counts_as_logged", RANGES,
            "                self._store.write(file, parts, Position.of(entry.base))\n",
            "                with suppress(DilocoError):\n"
-           "                    self._store.write(file, parts, Position.of(entry.base))\n",
-           also=((RANGES, "import aclosing\n", "import aclosing, suppress\n"),)),
+           "                    self._store.write(file, parts, Position.of(entry.base))\n"),
     Mutant("publish_before_the_shards_commit", f"{SERVER}.leader.round_work",
            "await self._fragments.commit(persisted.record, lacks_standby=lacks_standby)",
            "__import__('asyncio').ensure_future("

@@ -150,6 +150,7 @@ class Fleet:
         self.port = add_port(self._server, "127.0.0.1:0", self.security, by_token=self.by_token)
         self.address = f"127.0.0.1:{self.port}"
         await self._server.start()
+        self.engine.snapshots.start()
         self.engine.spawn(self.engine.run_timer())
         self.engine.handle(ev.Tick())
         self._channel = self.channel("test")

@@ -275,6 +275,7 @@ async def test_restart_resumes_from_a_snapshot_and_reports_it(tmp_path: Path) ->
     async with serving(settings=settings, store=store()) as again:
         assert again.committed == cut
         assert again.published() == published
+        await until(lambda: again.engine.snapshots.complete)
         status = (await again.status()).snapshot
         assert (status.complete, status.pending, status.last) == (name, "", "")
 

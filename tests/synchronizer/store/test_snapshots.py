@@ -314,6 +314,7 @@ def test_a_crash_at_any_file_operation_leaves_the_complete_ones_before_or_after(
             [name_of(second)],
         )
         record = begin(store)
+        store.clean_snapshots(record.term)
         left = {p.name for p in (path / "snapshots").iterdir()}
         assert left == {str(name) for name in there}, "leftovers are cleaned at the start"
         for name in there:

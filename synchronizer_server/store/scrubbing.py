@@ -1,0 +1,92 @@
+"""Finds damaged files while the process still has their contents in memory, and rewrites them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from decoupled_diloco.errors import DilocoError
+from synchronizer_server.runner import Runner
+
+logger = logging.getLogger(__name__)
+
+INTERVAL_S: Final = 10.0
+"""Seconds between two passes in the background."""
+
+_PAUSE_FACTOR: Final = 50
+_MAX_PAUSE_S: Final = 60.0
+"""In the background, each check is followed by a pause that is this much longer, up to a limit."""
+
+
+class Damage(NamedTuple):
+    """A file that has failed its check.
+
+    Attributes:
+        problem: names the file and what is wrong with it.
+        repair: makes the store whole again, or raises DilocoError. It returns False for a false
+            alarm, since a commit may replace or remove a file while it is checked.
+    """
+
+    problem: str
+    repair: Callable[[], bool]
+
+
+Check = Callable[[], Damage | None]
+"""Reads some files, beside the commits. It blocks, and does not raise."""
+
+
+class Scrubber:
+    """Checks and repairs the store of a synchronizer or of a shard.
+
+    Args:
+        checks: yields the checks of one pass. Each is taken only when its turn has come.
+        reader: runs the checks, and nothing that a round waits for.
+        writer: runs the repairs, in order with the store's other writes.
+        report: receives the message of each finding, and an empty one after a pass without any.
+    """
+
+    def __init__(
+        self,
+        checks: Callable[[], Iterable[Check]],
+        *,
+        reader: Runner,
+        writer: Runner,
+        report: Callable[[str], None],
+    ) -> None:
+        self._checks, self._reader, self._writer, self._report = checks, reader, writer, report
+
+    async def run(self) -> None:
+        """Repeats slow passes until it is cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            await self.scrub(_PAUSE_FACTOR)
+
+    async def scrub(self, pause_factor: float = 0.0) -> None:
+        """Makes one pass, by default at full speed."""
+        is_intact = True
+        for check in self._checks():
+            began = time.monotonic()
+            damage = await self._reader.submit(check)
+            pause_s = min(pause_factor * (time.monotonic() - began), _MAX_PAUSE_S)
+            if damage is not None and (message := await self._repair(damage)):
+                is_intact = False
+                logger.warning("%s", message)
+                self._report(message)
+            del check, damage  # They may hold a state that has been replaced.
+            await asyncio.sleep(pause_s)
+        if is_intact:
+            self._report("")
+
+    async def _repair(self, damage: Damage) -> str:
+        try:
+            if not await self._writer.submit(damage.repair):
+                return ""
+        except DilocoError as error:
+            return f"{damage.problem}. It could not be repaired yet: {error.message}"
+        return (
+            f"{damage.problem}. The store was repaired from memory. Check its disk, and take a "
+            "snapshot, because earlier ones may share the damaged file"
+        )
