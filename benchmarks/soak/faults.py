@@ -16,6 +16,8 @@ FAULTS: Final[tuple[dict[str, object], ...]] = (
     *({"fault": "freeze", "who": who, "duration_s": 10} for who in _TARGETS),
     {"fault": "kill", "who": "every learner"},
     {"fault": "redis-empty"},
+    *({"fault": "damage", "who": who} for who in _TARGETS[2:6]),
+    {"fault": "snapshots-hang", "duration_s": 90},  # It outlasts the pause before the next fault.
 )
 
 

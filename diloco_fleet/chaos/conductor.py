@@ -288,6 +288,8 @@ class Conductor:
         fault, pick = record.fault, record.injection.pick
         if fault.fault in OF_REDIS:
             return (("redis",),)
+        if not fault.targets:
+            return ()
         wanted = fault.groups or ((fault.who,),)
         groups = resolve_groups(wanted, self._available(), self._seen.sample.leader, pick)
         if fault.fault is FaultKind.DRAIN:
@@ -312,6 +314,8 @@ class Conductor:
 
         The fleet guarantees to survive only one synchronizer, shard or Redis fault at a time.
         """
+        if not groups:
+            return ""
         if not all(groups):
             return f"no target available: {target_text}"
         num_left = sum(map(is_learner, self._available().difference(groups[0])))

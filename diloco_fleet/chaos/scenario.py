@@ -19,6 +19,7 @@ from diloco_fleet.chaos.targets import (
     REST,
     check_target,
     is_random,
+    targets_shards,
     targets_synchronizers,
 )
 
@@ -53,12 +54,16 @@ class FaultKind(StrEnum):
     """Deletes all data in Redis."""
     DISK_FULL = "disk-full"
     """Fills the disk of a synchronizer's store for a duration."""
+    DAMAGE = "damage"
+    """Flips one bit in the store of a synchronizer or a shard."""
+    SNAPSHOTS_HANG = "snapshots-hang"
+    """Makes the folder of the snapshots hang for a duration."""
     CLOCK_SKEW = "clock-skew"
     """Offsets the wall clock of a process for a duration."""
 
 
 AT_ONCE: Final = frozenset(
-    {FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.REDIS_EMPTY}
+    {FaultKind.KILL, FaultKind.RESTART, FaultKind.EVICT, FaultKind.REDIS_EMPTY, FaultKind.DAMAGE}
 )
 """Faults without a duration. The fleet heals them itself."""
 
@@ -72,7 +77,10 @@ OF_NODES: Final = frozenset({FaultKind.EVICT, FaultKind.DRAIN})
 
 OF_REDIS: Final = frozenset({FaultKind.REDIS_LOSS, FaultKind.REDIS_EMPTY})
 
-_WITHOUT_TARGET: Final = OF_REDIS | {FaultKind.PARTITION}
+OF_FILES: Final = frozenset({FaultKind.DAMAGE, FaultKind.SNAPSHOTS_HANG})
+"""Faults that require access to the run directory."""
+
+_WITHOUT_TARGET: Final = OF_REDIS | {FaultKind.PARTITION, FaultKind.SNAPSHOTS_HANG}
 _FIGURES: Final[Mapping[FaultKind, str]] = MappingProxyType(
     {
         FaultKind.LATENCY: "delay_s",
@@ -115,7 +123,7 @@ class Fault:
 
     Attributes:
         fault: the kind of fault.
-        who: the target; see `targets`. Empty for Redis faults and partitions.
+        who: the target; see `targets`. Empty for partitions, and for Redis and snapshots.
         between: the two groups of a partition, each a comma-separated list of targets. ``rest``
             means all other processes.
         at_s: injection times, in seconds since the fleet became steady.
@@ -191,6 +199,10 @@ class Fault:
             raise _wrong(
                 where, f"who is {self.who!r}, but only a synchronizer's disk can be filled"
             )
+        elif self.fault is FaultKind.DAMAGE and not (
+            targets_synchronizers(self.who) or targets_shards(self.who)
+        ):
+            raise _wrong(where, f"who is {self.who!r}, but it has no store to damage")
         elif self.fault is FaultKind.CLOCK_SKEW and self.who == REDIS:
             raise _wrong(where, "the clock of Redis cannot be skewed")
         is_recovery = self.who == DONOR and self.on == str(FaultPoint.MID_RECOVERY)

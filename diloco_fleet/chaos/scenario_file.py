@@ -46,9 +46,12 @@ from diloco_fleet.chaos.scenario import (
 T = TypeVar("T")
 Table = dict[str, Any]
 
+ON_FILES: Final = ("damaged-file", "hung-snapshots")
+"""The shipped scenarios that change files in the run directory."""
+
 SHIPPED: Final = (
     "learner-kill", "learner-churn", "leader-kill", "shard-kill", "redis-kill",
-    "datacenter-partition", "slow-link", "straggler", "long-outage", "everything",
+    "datacenter-partition", "slow-link", "straggler", "long-outage", *ON_FILES, "everything",
 )  # fmt: skip
 """Names of the shipped scenarios, in the order in which they run."""
 

@@ -97,7 +97,9 @@ def _draw_faults(axes: Axes, injected: Sequence[Record], result: Result) -> None
             (row - 0.35, 0.7),
             color="gold",
         )
-    _label_rows(axes, "faults", [f"{x.fault.fault} {', '.join(x.targets[0])}" for x in injected])
+    _label_rows(
+        axes, "faults", [f"{x.fault.fault} {', '.join(sorted(x.affected))}" for x in injected]
+    )
 
 
 def _draw_leader(axes: Axes, result: Result, metrics: RunMetrics) -> None:

@@ -19,7 +19,7 @@ from decoupled_diloco.security.credentials import Security
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
-from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.schedule import Injection, draw_schedule
 from diloco_fleet.chaos.targets import is_shard
 from diloco_fleet.local.command_argument import TakesCommand
@@ -190,7 +190,7 @@ def _run_all(
 ) -> int:
     """Runs scenarios, one after the other; returns the exit code.
 
-    With ``is_all``, those that need shards are skipped if the running fleet has none.
+    With ``is_all``, a running fleet skips those that change files or need shards that it lacks.
     """
     interruption = _not_interrupted()
     with _alone(fleet, interruption) as clusters, _interruptible(interruption):
@@ -203,6 +203,9 @@ def _run_all(
             injector = _make_injector(fleet, clusters, scenario, schedule, folder, runtime)
             return _Experiment(scenario, seed, schedule, injector, folder)
 
+        if is_all and not fleet.is_new:
+            runtime.echo(f"{', '.join(ON_FILES)}: skipped, because they change the fleet's files")
+            loaded = [x for x in loaded if x.name not in ON_FILES]
         if is_all and not fleet.is_new and not _has_shards(begin(loaded[0], 0).injector):
             for scenario in (x for x in loaded if x.fleet.shards > 1):
                 runtime.echo(f"{scenario.name}: skipped, because the fleet has no shards")

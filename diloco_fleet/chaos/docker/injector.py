@@ -23,7 +23,7 @@ from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.injector import Injector
 from diloco_fleet.chaos.naming import with_names
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
+from diloco_fleet.chaos.scenario import OF_FILES, OF_NODES, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, is_learner, possible_targets
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, with_answers
@@ -127,6 +127,8 @@ class DockerInjector(Injector):
         kind = fault.fault
         if fault.at_point or kind is FaultKind.CLOCK_SKEW:
             return "the containers were started without fault points; use injector process"
+        if kind in OF_FILES:
+            return "the containers' files are out of reach; use injector process"
         if kind in OF_NODES:
             return "Compose containers have no node to evict them from; use restart"
         if kind is FaultKind.DISK_FULL and not all(map(self._has_small_store, self._stores())):

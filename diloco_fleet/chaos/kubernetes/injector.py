@@ -27,7 +27,7 @@ from diloco_fleet.chaos.kubernetes.pods import empty_redis, freeze, scale_away, 
 from diloco_fleet.chaos.kubernetes.policies import PolicyBarrier
 from diloco_fleet.chaos.naming import parse_named, with_names
 from diloco_fleet.chaos.sample import Sample
-from diloco_fleet.chaos.scenario import TERMINATING, Fault, FaultKind
+from diloco_fleet.chaos.scenario import OF_FILES, TERMINATING, Fault, FaultKind
 from diloco_fleet.chaos.targets import REDIS, possible_targets
 from diloco_fleet.chaos.undo import Undo
 from diloco_fleet.chaos.watch import Watch, with_answers
@@ -43,6 +43,7 @@ _NEVER: Final[Mapping[FaultKind, str]] = {
     FaultKind.CLOCK_SKEW: "the pods were started without fault points; use injector process",
     FaultKind.DISK_FULL: "a store lies on a volume of the cluster, which must not be filled; use "
     "injector process or docker",
+    **dict.fromkeys(OF_FILES, "the pods' files are out of reach; use injector process"),
     **dict.fromkeys(
         (FaultKind.LATENCY, FaultKind.BANDWIDTH, FaultKind.LOSS),
         "a NetworkPolicy cannot shape traffic; use the manifests for Chaos "

@@ -18,12 +18,13 @@ from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
 from diloco_fleet.chaos.frozen import Frozen
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink
-from diloco_fleet.chaos.process import disks
+from diloco_fleet.chaos.process import disks, storage
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.chaos.scenario import OF_NODES, Fault, FaultKind
-from diloco_fleet.chaos.targets import REST, targets_synchronizers
+from diloco_fleet.chaos.targets import REST, is_shard, targets_synchronizers
 from diloco_fleet.chaos.undo import Undo
+from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RunFiles
 
 _BYTES_PER_MBIT: Final = 125_000.0
@@ -141,6 +142,13 @@ class ProcessFaults:
             for folder in map(self._store_of, names):
                 self._undo.add(number, partial(disks.make_room, folder))
                 disks.fill(folder)
+        elif fault.fault is FaultKind.DAMAGE:
+            for name in names:
+                storage.damage(self._store_of(name))
+        elif fault.fault is FaultKind.SNAPSHOTS_HANG:
+            folder = self._snapshots()
+            self._undo.add(number, partial(storage.end_hang, folder))
+            storage.hang(folder)
         elif fault.fault is FaultKind.CLOCK_SKEW:
             assert self._points is not None, "refused else"
             assert fault.offset_s is not None, "checked"
@@ -223,8 +231,18 @@ class ProcessFaults:
                 self._each_in_tree(name, lambda x: pidfd.send_signal(x, signal.SIGCONT))
 
     def _store_of(self, name: str) -> Path:
-        number = name.rpartition("-")[2]
-        return self._fleet.files.store_of(int(number) if number.isdigit() else 0)
+        files, numbers = self._fleet.files, [int(x) for x in name.split("-") if x.isdigit()]
+        if is_shard(name):
+            index, replica = (*numbers, 0)[:2]
+            return files.shard_store_of(replica, index)
+        return files.store_of(numbers[0] if numbers else 0)
+
+    def _snapshots(self) -> Path:
+        files = self._fleet.files
+        folder = stored_fleet(files.config).snapshots or files.snapshots
+        if not isinstance(folder, Path):
+            raise DilocoError(Reason.FAULT_IMPOSSIBLE, f"{folder} is no folder, so it cannot hang")
+        return folder
 
     def _empty_redis(self) -> None:
         try:

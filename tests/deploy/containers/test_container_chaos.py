@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from tests.deploy.containers.compose_fleet import (
     CHAOS,
     ROOT,
@@ -110,7 +110,7 @@ def found_by(result: dict[str, Any], name: str) -> float:
 # -- scenarios -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", [x for x in SHIPPED if x != "shard-kill"])
+@pytest.mark.parametrize("name", [x for x in SHIPPED if x not in {"shard-kill", *ON_FILES}])
 def test_a_shipped_scenario_passes(name: str, whole: ComposeFleet) -> None:
     before, (leader, term) = whole.global_step(), leads(whole)
     result = whole.strike(name, ARTIFACTS / f"containers-{name}", "--short")

@@ -18,7 +18,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from diloco_fleet.chaos import timeline
 from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.runner import Interruption, Runtime
-from diloco_fleet.chaos.scenario_file import SHIPPED
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED
 from diloco_fleet.cli import main
 from diloco_fleet.commands import chaos
 from tests.support.chaos.fake_fleet import SHARDS, FakeFleet, FakeInjector
@@ -212,7 +212,8 @@ def test_all_skips_shard_kill_only_on_a_running_fleet_without_shards(
     monkeypatch.setattr(chaos, "_run_one", lambda x, *_, **__: ran.append(x.scenario) or "passed")
     code, output = invoke("run", "all", "--attach", str(tmp_path))
     assert code == 0, output
-    assert [x.name for x in ran] == [x for x in SHIPPED if shards or x != "shard-kill"]
+    skipped = ON_FILES if shards else ("shard-kill", *ON_FILES)
+    assert [x.name for x in ran] == [x for x in SHIPPED if x not in skipped]
     assert mentions(output, "shard-kill: skipped") == (not shards)
 
 

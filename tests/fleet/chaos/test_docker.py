@@ -18,7 +18,7 @@ from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.naming import with_names
 from diloco_fleet.chaos.sample import LearnerSeen, Sample
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from tests.support.chaos.fake_engine import (
     ANYONE,
     LATE,
@@ -86,7 +86,7 @@ def test_sample_uses_container_names() -> None:
     assert with_names(sample, {"amber": "learner-0"}).learners == {"learner-0": seen}
 
 
-@pytest.mark.parametrize("name", sorted(set(SHIPPED) - {"shard-kill"}))
+@pytest.mark.parametrize("name", sorted(set(SHIPPED) - {"shard-kill", *ON_FILES}))
 def test_every_shipped_scenario_without_shards_can_be_done(
     name: str, injector: DockerInjector
 ) -> None:

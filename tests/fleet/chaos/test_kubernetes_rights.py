@@ -22,7 +22,7 @@ from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE, clear_up, lock_namespace
 from diloco_fleet.chaos.kubernetes.nodes import Drains
 from diloco_fleet.chaos.scenario import Fault, FaultKind
-from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.commands import chaos
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import (
@@ -47,7 +47,7 @@ NOT_POSSIBLE = {"slow-link", "everything"}
 # -- refusals -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", sorted(set(SHIPPED) - NOT_POSSIBLE - {"shard-kill"}))
+@pytest.mark.parametrize("name", sorted(set(SHIPPED) - NOT_POSSIBLE - {"shard-kill", *ON_FILES}))
 def test_shipped_scenarios_can_be_done(name: str, pod_injector: KubernetesInjector) -> None:
     refuse_impossible(pod_injector, load_scenario(name))
 

@@ -18,7 +18,7 @@ from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
 from diloco_fleet.chaos.kubernetes.lease import LEASE
 from diloco_fleet.chaos.kubernetes.policies import CUT, RIGHTS
 from diloco_fleet.chaos.scenario import FaultKind
-from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
+from diloco_fleet.chaos.scenario_file import ON_FILES, SHIPPED, load_scenario
 from diloco_fleet.chaos.targets import is_shard
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.bench import FREEZE, NO_REDIS
@@ -26,6 +26,7 @@ from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster
 from tests.support.deploy.manifests import build
 
 COMPONENTS: Final = Path(__file__).parents[3] / "k8s" / "components"
+IN_CLUSTERS: Final = [name for name in SHIPPED if name not in ON_FILES]
 MESH: Final = COMPONENTS / "chaos" / "mesh"
 KINDS: Final = {
     "container-kill": FaultKind.KILL,
@@ -167,10 +168,10 @@ def what(template: dict[str, Any]) -> FaultKind:
 
 
 def test_every_shipped_scenario_has_its_manifest() -> None:
-    assert {path.stem for path in MESH.glob("*.yaml")} == set(SHIPPED)
+    assert {path.stem for path in MESH.glob("*.yaml")} == set(IN_CLUSTERS)
 
 
-@pytest.mark.parametrize("name", SHIPPED)
+@pytest.mark.parametrize("name", IN_CLUSTERS)
 def test_manifest_injects_at_the_times_of_its_scenario(name: str) -> None:
     scenario = load_scenario(name)
     entry, templates = workflow(name)
@@ -188,7 +189,7 @@ def test_manifest_injects_at_the_times_of_its_scenario(name: str) -> None:
     assert by_chance == {x.mtbf_s for x in scenario.faults if x.mtbf_s is not None}
 
 
-@pytest.mark.parametrize("name", SHIPPED)
+@pytest.mark.parametrize("name", IN_CLUSTERS)
 def test_manifest_targets_only_the_fleet_and_has_a_deadline(name: str) -> None:
     entry, templates = workflow(name)
     used = {entry}
