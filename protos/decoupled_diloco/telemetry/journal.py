@@ -52,6 +52,8 @@ class Journal:
         DilocoError: STORAGE_FAILED or DISK_FULL if the storage refuses at once to open it.
     """
 
+    _refusal: DilocoError | None = None
+
     def __init__(
         self,
         path: Path | None,
@@ -68,7 +70,6 @@ class Journal:
         self._rotating = threading.Lock()
         self._spool = Spool(str(path))
         self._is_open = path is not None
-        self._refusal: DilocoError | None = None
         if path is not None:
             self._spool.submit(partial(self._open, path))
             self._spool.wait(_OPEN_S)
