@@ -535,6 +535,7 @@ class DiskStore(RoundStore):
                 raise
             logger.warning("the rounds after snapshot %s are damaged: %s", name, error.message)
         self._snapshots.put_back(name, envelope)
+        self._read_run()  # An empty store has taken the snapshot's.
         self._kept = [kept for kept in self._kept if kept.record != envelope.record]
         self._kept.append(envelope)
         self._logs.start(envelope.record, envelope.logs, envelope.num_shards)
