@@ -26,8 +26,10 @@ from learner_client.data.leased_data import LeasedData
 from learner_client.data.position import Note
 from learner_client.model.checks import check_single_process
 from learner_client.model.inner_state import InnerState
-from learner_client.model.parameters import ModuleParameters, Parameters, without_ddp
+from learner_client.model.parameters import ModuleParameters, Parameters
+from learner_client.model.parts import own_names
 from learner_client.model.weight_copies import WeightCopiesAdapter
+from learner_client.model.wrappers import unwrapped
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
@@ -202,9 +204,10 @@ class Learner(Participant):
         self._probe.attach(model, copies.get("optimizers", ()))
         if isinstance(model, nn.Module):
             check_single_process(model)
+            model = unwrapped(model)
             model = ModuleParameters(
-                without_ddp(model),
-                embedding_names=embedding_names,
+                model,
+                embedding_names=own_names(model, embedding_names),
                 frozen_weights=options.frozen_weights,
                 check_updates=check_updates,
                 **copies,

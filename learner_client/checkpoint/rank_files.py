@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from typing import Final, NotRequired, TypedDict
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NotRequired, TypedDict, TypeVar
 
 import torch
 
@@ -19,13 +20,16 @@ from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.resharding import Box, Kind, Piece, TensorShard, shape_of, whole_box
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
+from learner_client.core.prefixes import NO_PREFIXES, prefixes_in
 from learner_client.model.boxes import index_within
-from learner_client.model.inner_state import parameter_of
+from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.views import whole_name
 
 INDEX: Final = "ranks"
 """Key of the index in ``TrainingState.extra``."""
+
+T = TypeVar("T")
 
 
 class Holding(TypedDict):
@@ -92,6 +96,39 @@ def remove_leftovers(main: Location, *, keep: str, rank: int | None = None) -> N
     locations.remove(x for x in found if is_left_over(x.name))
 
 
+class _Renaming:
+    """Removes the prefixes of release 0.3.0. With Fabric, only the optimizer's state has them."""
+
+    def __init__(self, index: Index, names: Container[str]) -> None:
+        model = {whole_name(name) for x in index["ranks"] for name in x["boxes"]}
+        inner = {whole_name(parameter_of(key)) for x in index["ranks"] for key in x["inner"]}
+        self._model, self._inner = prefixes_in(model, names), prefixes_in(inner, names)
+
+    def holding(self, holding: Holding) -> Holding:
+        """Returns an entry of the index with the model's names."""
+        boxes = _rekeyed(holding["boxes"], self._model.removed)
+        return holding | {
+            "boxes": boxes,
+            "inner": list(map(self._key, holding["inner"])),
+            "kinds": _rekeyed(holding.get("kinds", {}), self._key),
+        }
+
+    def state(self, state: TrainingState) -> TrainingState:
+        """Returns the contents of a file with the model's names."""
+        if self._model == self._inner == NO_PREFIXES:
+            return state
+        model = _rekeyed(state.model, self._model.removed)
+        return replace(state, model=model, inner=_rekeyed(state.inner, self._key))
+
+    def _key(self, key: str) -> str:
+        name = key.removeprefix(PREFIX)
+        return key if name == key else PREFIX + self._inner.removed(name)
+
+
+def _rekeyed(values: Mapping[str, T], rename: Callable[[str], str]) -> dict[str, T]:
+    return {rename(key): value for key, value in values.items()}
+
+
 class ShardReader:
     """Reads one rank's shards from a checkpoint, and opens only the files that hold them.
 
@@ -100,16 +137,26 @@ class ShardReader:
         index: its index.
         rank: the reading rank.
         main: the contents of the main file, if this rank has read it.
+        names: those of this rank's tensors. The checkpoint may have a wrapper's prefix before them.
 
     Attributes:
         num_ranks: the ranks that wrote the checkpoint.
         shapes: the whole shape of each of the model's tensors.
     """
 
-    def __init__(self, path: Location, index: Index, rank: int, main: TrainingState | None) -> None:
-        self._ranks, self.num_ranks = index["ranks"], len(index["ranks"])
+    def __init__(
+        self,
+        path: Location,
+        index: Index,
+        rank: int,
+        main: TrainingState | None,
+        names: Container[str],
+    ) -> None:
+        self._renaming = _Renaming(index, names)
+        self._ranks = list(map(self._renaming.holding, index["ranks"]))
+        self.num_ranks = len(self._ranks)
         self._file_of = functools.partial(rank_file, path, index["token"])
-        self._files = {} if main is None else {0: main}
+        self._files = {} if main is None else {0: self._renaming.state(main)}
         # With unchanged ranks, these two files suffice, and are on this machine.
         self._rank = rank % self.num_ranks
         self._source = self._ranks[self._rank]["source"]
@@ -126,7 +173,7 @@ class ShardReader:
         """Returns a rank's file; by default that of the reading rank, or of one that it follows."""
         rank = self._rank if rank is None else rank
         if rank not in self._files:
-            self._files[rank] = load_training_state(self._file_of(rank))
+            self._files[rank] = self._renaming.state(load_training_state(self._file_of(rank)))
         return self._files[rank]
 
     def model_tensor(self, name: str, box: Box) -> torch.Tensor:

@@ -62,7 +62,7 @@ class Registry:
     Only one copy exists at a time: making a copy releases that of the last checkpoint.
 
     Args:
-        model: the model without DDP's wrapper; None if it is no module, and so cannot be saved.
+        model: the model without its wrappers; None if it is no module, and so cannot be saved.
         inner_state: its optimizer's state.
         stateful: as for ``Learner``.
         position: the position of ``batches``.
@@ -161,7 +161,7 @@ class Registry:
         Raises:
             DilocoError: the checkpoint is incomplete or does not fit. Nothing is changed then.
         """
-        self._read(ShardReader(path, index_of(main), 0, main), extent)()
+        self._read(ShardReader(path, index_of(main), 0, main, self._names()), extent)()
 
     def finish_restore(self) -> None:
         """Restores the rest, after the join and on the training thread, whose device is current."""
@@ -272,6 +272,9 @@ class Registry:
                 found[name] = tensor
                 found |= {f"{name}{COPY_MARK}{i}": x for i, x in enumerate(outside)}
         return found
+
+    def _names(self) -> set[str]:
+        return set(map(whole_name, _live_tensors(self._model)))
 
     def _boxes(self, tensors: Tensors) -> dict[str, Box]:
         return {name: self._box_of(name, tensors[_original(name)]) for name in tensors}

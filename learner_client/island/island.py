@@ -25,7 +25,7 @@ from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
 from learner_client.model.inner_state import InnerState, OptimizerState
-from learner_client.model.parts import Model, parts_of
+from learner_client.model.parts import Model, own_names, parts_of
 from learner_client.model.placed import placed
 from learner_client.model.placement import PlacementProvider
 from learner_client.model.weight_copies import WeightCopiesAdapter
@@ -75,7 +75,7 @@ class Island(Participant):
             shards of hand-made tensor parallelism. It is called with each parameter's name and the
             parameter, and returns a `Placement` or None.
         scheduler: as for ``Learner``. It is stepped on every rank.
-        embedding_names: as for ``Learner``, without DDP's ``module.`` prefix.
+        embedding_names: as for ``Learner``, with the names of the whole model.
         frozen_weights: as for ``Learner``.
         weight_copies: as for ``Learner``, for this rank.
         check_updates: as for ``Learner``. It also verifies that replicas stay equal.
@@ -155,7 +155,7 @@ class Island(Participant):
                 self._calls,
                 module,
                 parts=parts_of(model),
-                embedding_names=embedding_names,
+                embedding_names=own_names(module, embedding_names),
                 tied_weights=tied_weights,
                 batches=given,
                 search=search_of(resolved),

@@ -194,7 +194,8 @@ class IslandRegistry(Registry):
     ) -> None:
         def read() -> Callable[[], None]:
             with self._sharing_progress():
-                return self._read(ShardReader(path_or_url(path), index, self._rank, main), extent)
+                reader = ShardReader(path_or_url(path), index, self._rank, main, self._names())
+                return self._read(reader, extent)
 
         if isinstance(self._model, PlacedModel):
             self._model.before_write(self._model.blocks)

@@ -14,6 +14,7 @@ from torch.optim import LBFGS, SGD, Adam, AdamW, Optimizer
 
 from decoupled_diloco.codecs.base import Payload
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.core.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
 from learner_client.model.optimizers import Slots, is_partitioned, layers_of
@@ -162,6 +163,8 @@ class OptimizerState:
         known = {plain_name(name) for name, _ in self._model.named_parameters()}
         local, notes = self._local_parameters(), notes_of(state)
         given, forms = _by_parameter(state), _by_parameter(notes.get("forms", {}))
+        removed = prefixes_in(given, known).removed
+        given = {removed(name): tensors for name, tensors in given.items()}
         if unknown := sorted(given.keys() - known):
             raise _mismatch(f"the state of {unknown[0]!r} matches no parameter of this model")
         # An overriding method may still use the state after calling this one.

@@ -15,6 +15,7 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES
+from learner_client.core.prefixes import KNOWN_PREFIXES
 from learner_client.errors import some_of
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor
@@ -42,7 +43,7 @@ class ModuleBuffers:
     """The persistent buffers of a module. They are looked up anew, since modules may rebind them.
 
     Args:
-        module: the model, without DDP's wrapper.
+        module: the model, without the trainer's wrappers.
 
     Attributes:
         module: the model.
@@ -169,8 +170,11 @@ def buffers_of(parameters: object, merged: str | Collection[str] = ()) -> Module
 
 
 def _matching(pattern: str, names: Collection[str]) -> list[str]:
-    pattern = plain_name(pattern)
-    return [pattern] if pattern in names else [x for x in names if fnmatchcase(x, pattern)]
+    """Returns the names that match a pattern, which may begin with the prefix of a wrapper."""
+    for own in dict.fromkeys(x.removed(plain_name(pattern)) for x in KNOWN_PREFIXES):
+        if found := [own] if own in names else [x for x in names if fnmatchcase(x, own)]:
+            return found
+    return []
 
 
 def _is_plain(buffer: torch.Tensor) -> bool:

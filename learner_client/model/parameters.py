@@ -54,12 +54,6 @@ def plain_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part not in _WRAPPERS)
 
 
-def without_ddp(model: nn.Module) -> nn.Module:
-    """Unwraps ``DistributedDataParallel``, compiled or not. Other models are returned as is."""
-    inner = getattr(model, "_orig_mod", model)
-    return inner.module if isinstance(inner, nn.parallel.DistributedDataParallel) else model
-
-
 class Parameters(Protocol):
     """Access to a model's trainable parameters, as one flat fp32 vector per fragment.
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.parameters import plain_name, without_ddp
+from learner_client.core.prefixes import prefixes_in
+from learner_client.model.parameters import plain_name
+from learner_client.model.wrappers import unwrapped
 
 Model = nn.Module | Sequence[nn.Module]
 """A model, or parts of one whose tensors have the names that they have in the whole model."""
@@ -20,13 +22,22 @@ def parts_of(model: Model) -> list[nn.Module]:
 
 
 def module_of(model: Model) -> nn.Module:
-    """Returns one module for a model, without DDP's wrappers.
+    """Returns one module for a model, without the trainer's wrappers.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if there is no part, or two parameters have one name.
     """
-    parts = [without_ddp(part) for part in parts_of(model)]
+    parts = [unwrapped(part) for part in parts_of(model)]
     return parts[0] if len(parts) == 1 else Parts(parts)
+
+
+def own_names(module: nn.Module, given: Collection[str] | None) -> list[str] | None:
+    """Returns the module's names for those of a script, which may have a wrapper's prefix."""
+    if given is None:
+        return None
+    names = list(map(plain_name, given))
+    own = {plain_name(name) for name, _ in module.named_parameters(remove_duplicate=False)}
+    return list(map(prefixes_in(names, own).removed, names))
 
 
 class Parts(nn.Module):

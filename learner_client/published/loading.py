@@ -11,9 +11,11 @@ from torch import nn
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
 from learner_client.config.environment import read_environment
+from learner_client.core.prefixes import prefixes_in
 from learner_client.errors import some_of
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
-from learner_client.model.parameters import plain_name, without_ddp
+from learner_client.model.parameters import plain_name
+from learner_client.model.wrappers import unwrapped
 from learner_client.published.model import PublishedModel
 from learner_client.published.sources import TIMEOUT_S, Source, open_published
 
@@ -34,7 +36,7 @@ def load_published(
     not hold keep their values. The model is checked first, and is unchanged if it does not fit.
 
     Args:
-        model: plain, compiled or in ``DistributedDataParallel``; not one that a learner is
+        model: plain, compiled or in a trainer's wrapper; not one that a learner is
             training, for which there is ``Learner.adopt_published``.
         source: a run directory, a store, a snapshot, the URL of snapshots in object storage, or the
             ``host:port`` of a running synchronizer (several as a sequence or separated by commas).
@@ -52,13 +54,18 @@ def load_published(
         DilocoError: the source is damaged or does not answer.
     """
     source = source or read_environment(os.environ).required("address")
-    model = without_ddp(model)
+    model = unwrapped(model)
     parameters: dict[str, torch.Tensor] = {
         plain_name(name): parameter
         for name, parameter in model.named_parameters(remove_duplicate=False)
     }
     buffers = persistent_buffers(model)
     with open_published(source, security, timeout_s) as published:
+        prefixes = prefixes_in([spec.name for spec in published.layout.tensors], parameters)
+        parameters, buffers = (
+            {name: tensor for own, tensor in each.items() for name in prefixes.added(own)}
+            for each in (parameters, buffers)
+        )
         _check_parameters(parameters, published)
         for name, values in published.buffers.items():
             _check_tensor("buffer", name, buffers.get(name), tuple(values.shape))
@@ -66,7 +73,7 @@ def load_published(
             # The model may hold tied weights as separate tensors.
             for target in {parameters[name] for name in (spec.name, *spec.aliases)}:
                 target.detach().copy_(published.parameter(spec, target.dtype))
-        ModuleBuffers(model).write(published.buffers)
+        ModuleBuffers(model).write({prefixes.removed(k): x for k, x in published.buffers.items()})
     if kept := [name for name in buffers if name not in published.buffers]:
         _LOG.warning("the run does not hold the buffers %s; they keep their values", some_of(kept))
     return published.global_step

@@ -20,6 +20,7 @@ from learner_client.checkpoint.tracing import Tracer
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
+from learner_client.core.prefixes import NO_PREFIXES
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
 from learner_client.core.sources import Choice
@@ -65,6 +66,8 @@ class Exchange:
         self._failure: DilocoError | None = None
         self.grant: Grant | None = None
         self.layout: Layout | None = None
+        self.prefixes = NO_PREFIXES
+        """Precede the model's names in the run."""
         self.counts = Counts()
         self.warnings = PendingWarnings()
         self.signals = Signals()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout, layout_in
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import answered, ours
 from decoupled_diloco.rpc.frozen import frozen_to
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
@@ -15,12 +17,13 @@ from decoupled_diloco.rpc.wire import (
     tensors_to,
 )
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
+from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
+from learner_client.core.prefixes import NO_PREFIXES, layout_matching, prefixes_in
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
@@ -83,19 +86,35 @@ class Admission:
         layout = link.exchange.layout
         if self._saved is not None:  # An island saves its versions without the copies.
             held = self._saved.versions | held
-        response = await link.transport.join(self._request(held))
+        try:
+            response = await link.transport.join(self._request(held))
+        except DilocoError as error:
+            if error.reason is not Reason.LAYOUT_MISMATCH or not await self._find_prefixes():
+                raise
+            response = await link.transport.join(self._request(held))
         grant = _read_grant(response)
         self._search.joined(response)
         if layout is None:
-            names = set(response.shared_frozen)
+            names = set(map(link.exchange.prefixes.removed, response.shared_frozen))
             shared = [x.spec for x in link.identity.frozen if x.spec and x.name in names]
-            layout = layout_in(grant.settings, [*link.carrier.tensors, *shared])
+            tensors = [*link.carrier.tensors, *shared]
+            layout = layout_matching(grant.settings, tensors, response.layout_fingerprint)
         self._check_fingerprint(layout, response.layout_fingerprint, grant.settings)
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
         link.exchange.granted(grant)
         return grant
+
+    async def _find_prefixes(self) -> bool:
+        """Returns whether the run turns out to have the model's names with a wrapper's prefix."""
+        link = self._link
+        if link.exchange.layout is not None:
+            return False
+        run = await _fetch_if_served(link.transport)
+        stored = [] if run is None else [spec.name for spec in run.tensors]
+        link.exchange.prefixes = prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
+        return link.exchange.prefixes != NO_PREFIXES
 
     @property
     def _run_id(self) -> str:
@@ -110,6 +129,12 @@ class Admission:
         # Once the layout is known, the frozen tensors in it count like any other.
         tensors = link.carrier.tensors if layout is None else layout.tensors
         names = {spec.name for spec in tensors}
+        prefixes = link.exchange.prefixes
+        frozen = (
+            replace(x, name=prefixes.first + x.name, spec=x.spec and prefixes.spec(x.spec))
+            for x in link.identity.frozen
+            if x.name not in names
+        )
         claims = link.exchange.data.claims
         snapshot, previous = "", None if before is None else before.incarnation
         saved = self._saved
@@ -124,8 +149,8 @@ class Admission:
             learner_id=link.identity.learner_id,
             request_id=self._request_id,
             layout_fingerprint="" if layout is None else layout.fingerprint,
-            tensors=tensors_to(tensors),
-            frozen=frozen_to(x for x in link.identity.frozen if x.name not in names),
+            tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
+            frozen=frozen_to(frozen),
             export_names_json=link.identity.export_names,
             held=held_to(held),
             clock=link.clock(),
@@ -157,12 +182,8 @@ class Admission:
 
 async def fetch_facts(transport: Transport) -> RunFacts:
     """Asks which checkpoints belong to the run. Raises as ``fetch_run``."""
-    try:
-        run = await fetch_run(transport)
-    except DilocoError as error:
-        if error.reason is not Reason.UNIMPLEMENTED:
-            raise
-        return RunFacts()  # A custom transport or a proxy need not carry the admin service.
+    if (run := await _fetch_if_served(transport)) is None:
+        return RunFacts()
     return RunFacts(
         origin=_origin_from(run.origin) if run.HasField("origin") else None,
         fingerprint=run.layout_fingerprint,
@@ -171,12 +192,21 @@ async def fetch_facts(transport: Transport) -> RunFacts:
     )
 
 
+async def _fetch_if_served(transport: Transport) -> admin_pb2.GetRunResponse | None:
+    try:
+        return await fetch_run(transport)
+    except DilocoError as error:
+        if error.reason is not Reason.UNIMPLEMENTED:
+            raise
+        return None  # A custom transport or a proxy need not carry the admin service.
+
+
 def begin_exchange(
     exchange: Exchange, layout: Layout, settings: RunSettings, saved: ResumePoint | None
 ) -> None:
     """Starts the bookkeeping. Raises ``LAYOUT_MISMATCH`` if ``saved`` has another layout."""
     if saved is not None:
-        _check_saved(saved, layout)
+        _check_saved(saved, layout, settings)
     core = LearnerCore(
         num_fragments=layout.num_fragments,
         overlap=settings.overlap,
@@ -188,7 +218,10 @@ def begin_exchange(
     exchange.begin(core, layout, bases)
 
 
-def _check_saved(saved: ResumePoint, layout: Layout) -> None:
+def _check_saved(saved: ResumePoint, layout: Layout, settings: RunSettings) -> None:
+    if saved.fingerprint != layout.fingerprint:  # Only the prefixes of the names may differ.
+        settings = settings.resolved(layout.strategy)
+        layout = layout_matching(settings, layout.tensors, saved.fingerprint)
     ours = {f.index: f.num_elements for f in layout.fragments}
     sizes = {p: ours.get(p) if x is None else x.numel() for p, (_, x) in saved.published.items()}
     if saved.fingerprint != layout.fingerprint or sizes != ours:

@@ -25,7 +25,7 @@ import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import incarnation_to
-from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, newly_non_finite
+from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferSet, newly_non_finite
 from decoupled_diloco.v1 import buffers_pb2
 from learner_client.core.connection import State
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
@@ -360,9 +360,7 @@ class BufferSync:
     async def _send(self, link: LearnerLink, offer: _Offer) -> None:
         header, payload = buffers_pb2.BufferHeader(global_step=offer.global_step), b""
         if (tensors := offer.tensors) is not None:
-            encoded = await link.runtime.offload(
-                lambda: encode_buffers(tensors, offer.global_step, self._omitted, self._merged)
-            )
+            encoded = await link.runtime.offload(lambda: self._encode(tensors, offer.global_step))
             header, payload = encoded.header(), encoded.payload
         assert self._exchange.grant is not None, "joined"
         message = buffers_pb2.BufferOffer(
@@ -380,6 +378,16 @@ class BufferSync:
                     "of one; upgrade the synchronizer",
                 )
 
+    def _encode(self, tensors: Tensors, global_step: int) -> BufferSet:
+        added = self._exchange.prefixes.added
+        # safetensors refuses two names for the same memory.
+        named = {
+            name: tensor.clone() if index else tensor
+            for own, tensor in tensors.items()
+            for index, name in enumerate(added(own))
+        }
+        return encode_buffers(named, global_step, added(*self._omitted), added(*self._merged))
+
     async def _receive(self, link: LearnerLink, merge_wait_s: float) -> Fetched:
         assert self._exchange.grant is not None, "joined"
         run_id, found = self._exchange.grant.settings.run_id, None
@@ -388,7 +396,8 @@ class BufferSync:
         if found is None:
             return Fetched({})
         tensors, _ = await link.runtime.offload(lambda: decode_buffers(found))
-        return Fetched(tensors, found.global_step)
+        own = {self._exchange.prefixes.removed(name): x for name, x in tensors.items()}
+        return Fetched(own, found.global_step)
 
     def _warn_unimplemented(self) -> None:
         self._warn_once(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.connection import Event
+from learner_client.core.prefixes import layout_matching
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.admission import begin_exchange
@@ -64,10 +64,10 @@ class LocalRun:
         self._settings = settings
         shared = [x.spec for x in frozen if x.spec and x.shared]
         fingerprint = "" if saved is None else saved.fingerprint
-        self._layout = layout_in(settings, [*carrier.tensors, *shared], fingerprint)
+        self._layout = layout_matching(settings, [*carrier.tensors, *shared], fingerprint)
         if saved is not None and fingerprint != self._layout.fingerprint:
             # The state may come from a run that does not share frozen weights.
-            self._layout = layout_in(settings, carrier.tensors, fingerprint)
+            self._layout = layout_matching(settings, carrier.tensors, fingerprint)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
         # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.

@@ -49,21 +49,21 @@ class Layout:
         fragments: by index; all non-empty.
         strategy: how the fragments were made.
         fingerprint: SHA-256 (hex) over names, shapes, dtypes, roles, aliases, strategy and P. The
-            same in every process and Python version.
+            same in every process and Python version. Give it only for a run with other names.
     """
 
     tensors: tuple[TensorSpec, ...]
     fragments: tuple[Fragment, ...]
     strategy: Strategy
-    fingerprint: str = field(init=False)
+    fingerprint: str = ""
     _by_name: dict[str, TensorSpec] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         by_name = {spec.name: spec for spec in self.tensors}
         object.__setattr__(self, "_by_name", by_name)
-        object.__setattr__(
-            self, "fingerprint", _fingerprint(self.tensors, self.strategy, len(self.fragments))
-        )
+        if not self.fingerprint:
+            fingerprint = _fingerprint(self.tensors, self.strategy, len(self.fragments))
+            object.__setattr__(self, "fingerprint", fingerprint)
 
     @property
     def num_fragments(self) -> int:
