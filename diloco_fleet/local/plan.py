@@ -26,6 +26,7 @@ from diloco_fleet.local.standby import RedisPlan, plan_redis
 from diloco_fleet.local.user_command import (
     TORCHRUN_VARIABLES,
     check_command,
+    command_of_learner,
     gpu_variables,
     inherited_variables,
     num_ranks,
@@ -215,7 +216,8 @@ class _Planner:
                 "MASTER_PORT": str(ports[index]),
                 "PWD": str(fleet.directory),
             }
-            spec = self.process(name, fleet.command, **variables)
+            command = command_of_learner(fleet.command, ports[index], has_gpus=any(gpus.values()))
+            spec = self.process(name, command, **variables)
             specs.append(dataclasses.replace(spec, directory=fleet.directory, journal=journal))
         return tuple(specs)
 

@@ -20,6 +20,13 @@ _VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 _METRICS_ADDRESS: Final = f"{ENV_PREFIX}METRICS_ADDRESS"
 _RANKS_FLAG: Final = re.compile(r"(?:^|\s)--(?:nproc[-_]per[-_]node|num[-_]processes)[=\s](\w+)")
 _LAUNCHER: Final = re.compile(r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate)\b")
+_DEEPSPEED_RANKS: Final = ("--num_gpus", "--num_accelerators")
+_DEEPSPEED_PORT: Final = "--master_port"
+_DEEPSPEED_SWITCHES: Final = (
+    *("--module", "--no_python", "--no_local_rank", "--no_ssh", "--no_ssh_check"),
+    *("--force_multi", "--save_pid", "--bind_cores_to_rank", "--quiet", "-q"),
+)
+"""The options of the ``deepspeed`` launcher that take no value."""
 
 _NOT_INHERITED: Final = frozenset(
     ENV_PREFIX + name
@@ -66,11 +73,40 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
 
 def num_ranks(command: Sequence[str]) -> int | None:
     """Returns the processes that a launcher such as torchrun starts; None for one per GPU."""
+    if (launch := _split_deepspeed(command)) is not None:
+        count = next(filter(None, map(launch[0].get, _DEEPSPEED_RANKS)), "")
+        return max(int(count), 1) if count.isdigit() else None
     text = " ".join(command)
     found = _RANKS_FLAG.search(text) if _LAUNCHER.search(text) else None
     if found is None:
         return 1
     return max(int(found[1]), 1) if found[1].isdigit() else None
+
+
+def command_of_learner(command: Sequence[str], port: int, *, has_gpus: bool) -> tuple[str, ...]:
+    """Returns the user's command, changed only if it starts with the ``deepspeed`` launcher.
+
+    That launcher overwrites ``MASTER_PORT``, so all learners would meet at one port. Given a number
+    of GPUs, it also ignores ``CUDA_VISIBLE_DEVICES``, and all would take the first ones. Without a
+    number, it starts one rank on each visible GPU.
+    """
+    if (launch := _split_deepspeed(command)) is None:
+        return tuple(command)
+    options, script = launch
+    kept = {k: x for k, x in options.items() if not (has_gpus and k in _DEEPSPEED_RANKS)}
+    kept[_DEEPSPEED_PORT] = str(port)
+    return command[0], *(word for x in kept.items() for word in x if word is not None), *script
+
+
+def _split_deepspeed(command: Sequence[str]) -> tuple[dict[str, str | None], list[str]] | None:
+    """Returns the launcher's options and the script's command line; None for another program."""
+    if not command or Path(command[0]).name not in ("deepspeed", "ds"):
+        return None
+    options, rest = dict[str, str | None](), list(command[1:])
+    while len(rest) > 1 and rest[0].startswith("-"):
+        name, has_value, value = rest.pop(0).partition("=")
+        options[name] = value if has_value else None if name in _DEEPSPEED_SWITCHES else rest.pop(0)
+    return options, rest
 
 
 def gpu_variables(

@@ -21,7 +21,7 @@ from diloco_fleet.chaos.scenario_file import SHIPPED, load_scenario
 from diloco_fleet.commands import run as run_module
 from diloco_fleet.local.plan import make_plan
 from diloco_fleet.local.settings import FleetSettings, resolve, stored_fleet
-from diloco_fleet.local.user_command import describe_command, gpu_variables
+from diloco_fleet.local.user_command import command_of_learner, describe_command, gpu_variables
 from diloco_fleet.report.plots import draw_losses
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
@@ -201,6 +201,8 @@ def test_refusals_name_the_mistake_and_leave_no_run(arguments, reason, word):
         ("torchrun --nproc-per-node 2 t.py", {}, None, ["0,1", "2,3", "4,5"]),
         ("torchrun --nproc_per_node=4 t.py", {}, None, ["0,1,2,3", "4,5,6,7", "0,1,2,3"]),
         ("torchrun --nproc-per-node gpu t.py", {}, None, ["0,1", "2,3", "4,5"]),
+        ("deepspeed --num_gpus 1 t.py", {}, None, ["0", "1", "2"]),
+        ("deepspeed --module t --num_gpus=1", {}, None, ["0,1", "2,3", "4,5"]),
         ("bash job.sh", {"gpus_per_learner": 2}, None, ["0,1", "2,3", "4,5"]),
     ],
 )
@@ -210,6 +212,23 @@ def test_learners_take_the_visible_gpus_in_turn(monkeypatch, command, settings, 
     fleet = FleetSettings(command=tuple(command.split()), **settings)
     given = gpu_variables(fleet, 3, {"CUDA_VISIBLE_DEVICES": visible} if visible else {})
     assert [variables["CUDA_VISIBLE_DEVICES"] for variables in given] == expected
+
+
+@pytest.mark.parametrize(
+    ("command", "has_gpus", "expected"),
+    [
+        ("deepspeed --num_gpus 2 t.py", False, "deepspeed --num_gpus 2 --master_port 7 t.py"),
+        ("bin/ds --num_gpus=2 --master_port=1 t.py", True, "bin/ds --master_port 7 t.py"),
+        (
+            "deepspeed --module t --num_gpus 2 --master_port 1",
+            True,
+            "deepspeed --module --master_port 7 t --num_gpus 2 --master_port 1",
+        ),
+        ("python t.py --deepspeed a --num_gpus 2", True, "python t.py --deepspeed a --num_gpus 2"),
+    ],
+)
+def test_the_deepspeed_launcher_gets_the_learners_port_and_gpus(command, has_gpus, expected):
+    assert command_of_learner(command.split(), 7, has_gpus=has_gpus) == tuple(expected.split())
 
 
 def test_more_ranks_than_gpus_are_refused_only_on_a_machine_with_gpus(monkeypatch):
