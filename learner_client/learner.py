@@ -25,6 +25,7 @@ from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.position import Note
 from learner_client.model.checks import check_single_process
+from learner_client.model.deepspeed import check_single_engine
 from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.parts import own_names
@@ -203,6 +204,8 @@ class Learner(Participant):
         copies = optimizer_options(inner_state, hooks, weight_copies)
         self._probe.attach(model, copies.get("optimizers", ()))
         if isinstance(model, nn.Module):
+            if copies["weight_copies"] is None:
+                check_single_engine(model)
             check_single_process(model)
             model = unwrapped(model)
             model = ModuleParameters(

@@ -75,7 +75,7 @@ def can_follow(scheduler: object) -> bool:
     """Whether a scheduler is a function of a step count, and needs no metric."""
     if isinstance(scheduler, schedulers.ChainedScheduler):
         return all(map(can_follow, scheduler._schedulers))
-    return (
+    return _is_deepspeeds(scheduler) or (
         isinstance(scheduler, LRScheduler)
         and not isinstance(scheduler, schedulers.ReduceLROnPlateau)
         and hasattr(scheduler, "last_epoch")
@@ -89,6 +89,8 @@ def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | 
         scheduler: a scheduler for which `can_follow` is true.
         trainer_steps: the scheduler's steps within the trainer's own limit, if it has one.
     """
+    if _is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
+        return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
     match scheduler:
         case schedulers.CosineAnnealingLR():
             return Span(scheduler.T_max)
@@ -171,6 +173,10 @@ def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
 
 def _move(scheduler: LRScheduler, step: int) -> None:
     """Moves a scheduler to a step. If it is ahead and cannot rewind, it stays where it is."""
+    if _is_deepspeeds(scheduler):
+        if vars(scheduler)["last_batch_iteration"] != step - 1:  # They count from -1.
+            scheduler.step(step - 1)
+        return
     distance = step - _position(scheduler)
     # Suppress PyTorch's warning about skipped rates. A late joiner skips them on purpose.
     scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
@@ -178,6 +184,11 @@ def _move(scheduler: LRScheduler, step: int) -> None:
         return
     for _ in range(distance):
         scheduler.step()
+
+
+def _is_deepspeeds(scheduler: object) -> bool:
+    """DeepSpeed's schedulers are no ``LRScheduler``, and compute each rate from the step alone."""
+    return any(x.__module__ == "deepspeed.runtime.lr_schedules" for x in type(scheduler).__mro__)
 
 
 def _position(scheduler: LRScheduler) -> int:

@@ -24,6 +24,7 @@ from learner_client.island.data_parallel import find_batches, summed
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
+from learner_client.model.deepspeed import describe_engine
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.parts import Model, own_names, parts_of
 from learner_client.model.placed import placed
@@ -63,7 +64,8 @@ class Island(Participant):
 
     Args:
         model: this rank's model under DDP, FSDP2, tensor or expert parallelism, or its pipeline
-            stage, or a list of its stages. Parameters have the names of the whole model.
+            stage, or a list of its stages. Parameters have the names of the whole model. A
+            DeepSpeed engine brings its own ``placement`` and ``inner_state``.
         optimizer: as for ``Learner``.
         learner_id: stable id of the whole island. Defaults to ``DILOCO_LEARNER_ID``.
         tokens_per_step: as for ``Learner``, counting only the tokens of this rank's batch.
@@ -138,6 +140,10 @@ class Island(Participant):
             lambda: LearnerOptions(stateful=stateful, labels=labels, **options)
         )
         placement = placement or getattr(inner_state, "placement", None)
+        if not (placement or weight_copies or getattr(inner_state, "weight_copies", None)):
+            placement, inner_state = ranks.on_each(
+                lambda: describe_engine(model, inner_state, is_hooked=optimizer is not None)
+            )
         module = ranks.on_each(lambda: placed(model, placement))
         if placement is not None and isinstance(inner_state, OptimizerState):
             inner_state.use_model(module)
