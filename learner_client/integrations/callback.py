@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
 import torch.distributed as dist
-from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -22,7 +21,9 @@ from learner_client.core.connection import State
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
+from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
+from learner_client.model.placement import PlacementProvider
 from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
@@ -109,11 +110,11 @@ class LearnerCallback:
     def join(
         self,
         model: Model,
-        optimizers: Optimizer | Sequence[Optimizer],
+        optimizers: Optimizer | Sequence[Optimizer] | None = None,
         *,
         is_resumed: bool = False,
         data_parallel: tuple[int, int] | None = None,
-        placement: Callable[[str, nn.Parameter], Any] | None = None,
+        placement: PlacementProvider | None = None,
         **usual: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
         """Joins the run, and writes the published parameters into the model.
@@ -122,7 +123,8 @@ class LearnerCallback:
 
         Args:
             model: the model with its wrappers, or a list of this rank's pipeline stages.
-            optimizers: the torch optimizers whose state is kept. They are not hooked.
+            optimizers: the torch optimizers whose state is kept. They are not hooked. A DeepSpeed
+                engine needs none.
             is_resumed: whether the trainer has restored their state, which then stays.
             data_parallel: as for ``Island``.
             placement: as for ``Island``. With it, a single process joins as an island too.
@@ -135,19 +137,19 @@ class LearnerCallback:
         self.leave()  # A trainer may restart after an exception without notifying callbacks.
         parts = parts_of(model)
         whole: Any = parts[0] if len(parts) == 1 else parts
-        placement = self._options.get("placement") or placement
-        placed: dict[str, Any] = {} if placement is None else {"placement": placement}
-        state = OptimizerState(whole, optimizers, **placed)
-        options = {"inner_state": state, **self._options, **placed}
+        options = dict(self._options)
+        placement = options.pop("placement", None) or placement
+        if optimizers is not None and "inner_state" not in options:
+            options["inner_state"] = OptimizerState(whole, optimizers, placement=placement)
         environ = os.environ if options.get("environ") is None else options["environ"]
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
-        if placed or is_sharded or _has_several_ranks():
+        if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():
             options.setdefault("data_parallel", data_parallel)
-            learner = Island(whole, **options)
+            learner = Island(whole, placement=placement, **options)
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
             learner = Learner(whole, **options)

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import parse_flag_from_env
 from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
@@ -24,6 +25,7 @@ from learner_client.integrations.loading import ShardedStream
 from learner_client.integrations.position import continuing
 from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
+from learner_client.model.deepspeed import inner_optimizer, is_engine
 
 _LOG = logging.getLogger(__name__)
 
@@ -48,12 +50,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Prepares to split the data of the Trainer that is being created."""
-        # No hook receives the Trainer or runs before it plans its epochs by the loader's length.
-        frame = inspect.currentframe() if self.split_data else None
-        while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
-            frame = frame.f_back
-        if frame is not None:
-            self._split_loader_of(frame.f_locals["self"])
+        # No later hook runs before the Trainer plans its epochs by the loader's length.
+        if self.split_data and (trainer := _calling_trainer()) is not None:
+            self._split_loader_of(trainer)
 
     @contextlib.contextmanager
     def added_to(self, trainer: Trainer) -> Iterator[None]:
@@ -75,12 +74,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         """Joins the run and writes the published parameters into the model.
 
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` for DeepSpeed, FSDP1 or an unsupported data setup.
+            UsageError: ``CONFIG_CONFLICT`` for FSDP1, Megatron-LM, an unsupported feature of
+                DeepSpeed or an unsupported data setup.
         """
         if _hides_parameters(args, kwargs.get("model")):
             raise _conflict(
-                "the Trainer's DeepSpeed, FSDP1 and Megatron-LM are not supported, whether its "
-                "arguments or `accelerate launch` turn them on; use DDP or FSDP2"
+                "the Trainer's FSDP1 and Megatron-LM are not supported, whether its arguments or "
+                "`accelerate launch` turn them on; use DDP, FSDP2 or DeepSpeed"
             )
         if self.split_data and self._loader_of is None:
             raise _conflict(
@@ -98,9 +98,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             logging.getLogger("transformers.trainer").addFilter(_is_not_about_padding)
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
-        optimizer = kwargs["optimizer"]
-        # With save_only_model, a checkpoint has no optimizer state.
-        self.join(kwargs["model"], optimizer, is_resumed=is_resumed and bool(optimizer.state))
+        self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
         run = self.learner.settings
         if run.data_mode == "leases":
             self.leave()
@@ -117,7 +115,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if not (is_resumed or args.ignore_data_skip):
             self._continue_data(kwargs["train_dataloader"], args)
         self.limit_run(state.max_steps)
-        if can_follow(scheduler := kwargs["lr_scheduler"]):
+        scheduler = kwargs["lr_scheduler"]
+        if isinstance(scheduler, AcceleratedScheduler):  # DeepSpeed has created it, and steps it.
+            scheduler = scheduler.scheduler
+        if can_follow(scheduler):
             span = span_of(scheduler, state.max_steps)
             if span is not None and 0 < args.warmup_steps < 1:
                 # A fractional warm-up stretches with the schedule.
@@ -166,6 +167,14 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
 
+    def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
+        engine: Any = getattr(_calling_trainer(), "model_wrapped", None)
+        # With save_only_model, a checkpoint has no optimizer state.
+        if is_engine(engine):
+            self.join(engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state))
+        else:
+            self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state))
+
     def _split_loader_of(self, trainer: Trainer) -> None:
         """Gives the Trainer the loader of shard 0, until the join tells the learner's shard."""
         make_loader = trainer.get_train_dataloader
@@ -192,6 +201,14 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self.while_joined.enter_context(position)
 
 
+def _calling_trainer() -> Any:
+    """Returns the Trainer that runs the current hook, or None. No hook receives it."""
+    frame = inspect.currentframe()
+    while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals["self"]
+
+
 def _become(loader: Any, other: Any) -> None:
     """Turns the loader that the Trainer already holds into another of the same kind and length."""
     vars(loader).update(vars(other))
@@ -200,9 +217,8 @@ def _become(loader: Any, other: Any) -> None:
 def _hides_parameters(args: TrainingArguments, model: Any) -> bool:
     """Whether the arguments or ``accelerate launch`` keep the parameters outside the model."""
     return (
-        bool(args.deepspeed or args.deepspeed_plugin)
-        or bool(args.fsdp and args.fsdp_config.get("xla"))
-        or any(parse_flag_from_env(f"ACCELERATE_USE_{x}") for x in ("DEEPSPEED", "MEGATRON_LM"))
+        bool(args.fsdp and args.fsdp_config.get("xla"))
+        or parse_flag_from_env("ACCELERATE_USE_MEGATRON_LM")
         or isinstance(model, FullyShardedDataParallel)
     )
 

@@ -133,8 +133,8 @@ def test_setups_that_would_merge_wrongly_are_refused(serve, tmp_path):
     with pytest.raises(UsageError, match="data_mode = shards"):
         trainer.train()
     run.left()
-    trainer.args.deepspeed = "zero3.json"
-    with pytest.raises(UsageError, match="DeepSpeed"):
+    trainer.args.fsdp, trainer.args.fsdp_config = True, {"xla": True}
+    with pytest.raises(UsageError, match="FSDP1"):
         diloco.on_train_begin(trainer.args, trainer.state, trainer.control)
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a")
     trainer = pl_trainer(diloco)
@@ -279,11 +279,10 @@ def test_the_options_of_an_island_serve_one_that_has_shrunk_to_a_process():
     assert diloco.learner.finished
 
 
-@pytest.mark.parametrize("backend", ["DEEPSPEED", "MEGATRON_LM"])
-def test_sharding_by_accelerate_launch_is_refused_before_joining(backend, tmp_path, monkeypatch):
+def test_sharding_by_accelerate_launch_is_refused_before_joining(tmp_path, monkeypatch):
     diloco = local(huggingface, 4)
     trainer = hf_trainer(tmp_path, diloco)
-    monkeypatch.setenv(f"ACCELERATE_USE_{backend}", "true")
+    monkeypatch.setenv("ACCELERATE_USE_MEGATRON_LM", "true")
     with pytest.raises(UsageError, match="accelerate launch"):
         trainer.train()
     with pytest.raises(UsageError, match="has not joined yet"):
