@@ -15,9 +15,11 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
+from learner_client.data.vocabulary import tokenizer_fingerprint
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
@@ -58,6 +60,8 @@ class LearnerCallback:
         splits_batches: whether the trainer itself splits a stream's batches over its ranks.
         split_data: the argument. A subclass does the splitting, because it knows the loader.
         stretch_schedule: the argument.
+        tokenizer: set it before the join, if the trainer has one. Its vocabulary becomes the
+            fingerprint ``tokenizer``, unless the argument ``fingerprints`` has that name.
         while_joined: an ``ExitStack`` for changes to the trainer, which leaving the run undoes.
         figures: the fleet's figures for the trainer's log. It exists after the join, as do the
             following attributes.
@@ -79,6 +83,7 @@ class LearnerCallback:
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
         self.stretch_schedule = stretch_schedule
         self.split_data = split_data
+        self.tokenizer: object = None
         self._learner: Learner | Island | None = None
         self.while_joined = contextlib.ExitStack()
 
@@ -145,6 +150,8 @@ class LearnerCallback:
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
+        stated = check_fingerprints(options.get("fingerprints") or {})
+        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():

@@ -96,6 +96,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         if args.include_num_input_tokens_seen == "no":
             args.include_num_input_tokens_seen = "non_padding"
             logging.getLogger("transformers.trainer").addFilter(_is_not_about_padding)
+        self.tokenizer = kwargs.get("processing_class")
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)

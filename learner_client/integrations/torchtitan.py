@@ -105,6 +105,7 @@ class _Membership(LearnerCallback):
         is_loaded = self._load_model_and_optimizer(functools.partial(load, step=step))
         buffers = (name for part in trainer.model_parts for name, _ in part.named_buffers())
         has_bias = any(name.endswith(_ROUTING_BIAS) for name in buffers)
+        self.tokenizer = trainer.tokenizer
         # A peer's or the learner's own optimizer state is usually newer than torchtitan's.
         self.join(
             trainer.model_parts,
