@@ -111,8 +111,8 @@ async def test_pointer_of_an_interrupted_restore_does_not_hide_later_rounds(tmp_
     await take(store := tmp_path / "store", None)
     restore_store(tmp_path / "other", RUN.run_id, store / "snapshots", "latest")
     await resumed(store, 2, 1, RUN)
-    pointer = "group-000/term-00000002/restoring.json"
-    shutil.copy(tmp_path / "other" / pointer, store / pointer)
+    (pointer,) = (tmp_path / "other").rglob("restoring.json")
+    shutil.copy(pointer, store / "group-000/term-00000002")
     assert await resumed(store, 2, 2, RUN) == plain[1]
 
 
