@@ -42,7 +42,7 @@ class FleetSchedule:
     def __init__(self, scheduler: LRScheduler, span: Span | None, run_length: float) -> None:
         self._scheduler = scheduler
         self._span = span
-        self._knots = _knots(span, run_length) if span is not None and run_length else []
+        self._run_length = run_length
         self._class = original = type(scheduler)
         # The trainers always call step() themselves, so it is disabled in a subclass. An instance
         # attribute would end up in state_dict(), and so in checkpoints.
@@ -54,12 +54,7 @@ class FleetSchedule:
 
     def follow(self, progress: float) -> None:
         """Sets the rates for the point ``progress`` steps into the run."""
-        for (x0, y0), (x1, y1) in itertools.pairwise(self._knots):
-            if progress < x1:
-                target = y0 + (progress - x0) * (y1 - y0) / (x1 - x0)
-                break
-        else:
-            target = self._knots[-1][1] if self._knots else progress
+        target = stretched(progress, self._span, self._run_length)
         step = int(target if self._span is None else min(target, self._span.length))
         scheduler, held = self._scheduler, type(self._scheduler)
         scheduler.__class__ = self._class
@@ -69,6 +64,19 @@ class FleetSchedule:
             scheduler.__class__ = held
         if isinstance(scheduler, schedulers.LambdaLR):
             scheduler.last_epoch = int(target)  # Keep counting past the end, at the final rate.
+
+
+def stretched(progress: float, span: Span | None, run_length: float) -> float:
+    """Returns a schedule's step for the point ``progress`` steps into the run.
+
+    The other arguments are those of `FleetSchedule`.
+    """
+    if span is None or not run_length:
+        return progress
+    for (x0, y0), (x1, y1) in itertools.pairwise(_knots(span, run_length)):
+        if progress < x1:
+            return y0 + (progress - x0) * (y1 - y0) / (x1 - x0)
+    return span.length
 
 
 def can_follow(scheduler: object) -> bool:

@@ -1,0 +1,212 @@
+"""Describes where the parameters and master weights of Megatron-Core lie on a rank."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import torch
+from megatron.core.dist_checkpointing.mapping import ShardedTensor, ShardedTensorFactory
+from megatron.core.distributed import DistributedDataParallel
+from megatron.core.optimizer import (
+    ChainedOptimizer,
+    DistributedOptimizer,
+    Float16OptimizerWithFloat16Params,
+    FP32Optimizer,
+    MegatronOptimizer,
+)
+from megatron.core.tensor_parallel import VocabParallelEmbedding
+from torch import nn
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client import FlatRange, Placement
+from learner_client.model.parameters import plain_name
+from learner_client.model.wrappers import unwrapped
+
+_INDEX: Final = re.compile(r"(?:(?<=\.)|^)\d+(?=\.)|(?:(?<=\.weight)|(?<=\.bias))\d+$")
+"""The number of a layer or an expert. Transformer Engine has ``weight0``, ``weight1`` and so on."""
+
+_OPTIMIZERS: Final = (FP32Optimizer, Float16OptimizerWithFloat16Params, DistributedOptimizer)
+_REFUSED_SETTINGS: Final = {
+    "fp8_param": "FP8 parameters",
+    "fp8_param_gather": "FP8 parameters",
+    "reuse_grad_buf_for_mxfp8_param_ag": "FP8 parameters",
+    "fp4_param": "FP4 parameters",
+    "fp16": "fp16 with its loss scale",
+    "use_megatron_fsdp": "Megatron's FSDP",
+    "use_custom_fsdp": "Megatron's FSDP",
+    "optimizer_cpu_offload": "an optimizer that is offloaded to the CPU",
+    "use_precision_aware_optimizer": "the precision-aware optimizer",
+}
+
+
+class MegatronPlacement:
+    """The provider of placements for a model and optimizer of Megatron-Core.
+
+    Tensors get the names and shapes of the same model without any parallelism.
+
+    Args:
+        chunks: this rank's model chunks, each in Megatron's ``DistributedDataParallel``.
+        optimizer: the result of ``get_megatron_optimizer``.
+
+    Attributes:
+        optimizers: the torch optimizers within Megatron's.
+        embedding_names: this rank's embeddings, including a last stage's tied copy.
+        data_parallel: as for ``Island``.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT``, naming a setting, an optimizer or a parameter that cannot
+            be served.
+    """
+
+    def __init__(
+        self, chunks: Sequence[DistributedDataParallel], optimizer: MegatronOptimizer
+    ) -> None:
+        own = list(_unchained(optimizer))
+        _check_supported(chunks, own)
+        self._chunks = chunks
+        own = [x for x in own if not x.is_stub_optimizer]
+        self.optimizers = [x.optimizer for x in own]
+        self.data_parallel = chunks[0].dp_group.rank(), chunks[0].dp_group.size()
+        masters = {parameter: x for each in own for parameter, x in _masters_in(each)}
+        self._placements: dict[tuple[str, nn.Parameter], Placement] = {}
+        self.embedding_names: set[str] = set()
+        for chunk in chunks:
+            model: Any = unwrapped(chunk)
+            # By default, the layers are stacked into one tensor, and their keys have no number.
+            sharded = model.sharded_state_dict(metadata={"non_homogeneous_layers": True})
+            kinds = nn.Embedding, VocabParallelEmbedding
+            embeddings = {x.weight for x in model.modules() if isinstance(x, kinds)}
+            for name, parameter in model.named_parameters(remove_duplicate=False):
+                master = masters.get(parameter)
+                if master is None and chunk.ddp_config.use_distributed_optimizer:
+                    master = FlatRange(parameter, 0, 0) if parameter.requires_grad else None
+                placement = _placement_of(name, parameter, sharded.get(name), master)
+                self._placements[plain_name(name), parameter] = placement
+                if parameter.requires_grad and (parameter in embeddings or _is_tied(parameter)):
+                    self.embedding_names.add(placement.name)
+
+    def __call__(self, name: str, parameter: nn.Parameter) -> Placement:
+        """See ``PlacementProvider``."""
+        return self._placements[name, parameter]
+
+    def settle(self) -> None:
+        """Waits for a parameter gather that the optimizer's step has started.
+
+        It would overwrite an update. The handle stays, so that Megatron goes on as it would have.
+        """
+        for chunk in self._chunks:
+            for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
+                if group.param_gather_handle is not None:
+                    group.param_gather_handle.wait()
+
+
+def _unchained(optimizer: MegatronOptimizer) -> Iterator[MegatronOptimizer]:
+    # A subclass, such as the layer-wise optimizer, divides the parameters in a way of its own.
+    if type(optimizer) is ChainedOptimizer:
+        for each in optimizer.chained_optimizers:
+            yield from _unchained(each)
+    else:
+        yield optimizer
+
+
+def _check_supported(chunks: Sequence[Any], optimizers: Sequence[MegatronOptimizer]) -> None:
+    configs = [
+        getattr(x, key, None) for x in (*chunks, *optimizers) for key in ("config", "ddp_config")
+    ]
+    for setting, what in _REFUSED_SETTINGS.items():
+        if any(getattr(config, setting, False) for config in configs):
+            raise _refusal(what, f"turn off {setting}")
+    if any(getattr(x, "num_distributed_optimizer_instances", 1) > 1 for x in configs):
+        remedy = "set num_distributed_optimizer_instances to 1"
+        raise _refusal("several instances of the distributed optimizer", remedy)
+    for chunk in chunks:
+        if not isinstance(chunk, DistributedDataParallel):
+            remedy = "wrap each chunk in megatron.core.distributed.DistributedDataParallel"
+            raise _refusal(f"a model chunk of type {type(chunk).__name__}", remedy)
+    for optimizer in optimizers:
+        if type(optimizer) not in _OPTIMIZERS:
+            raise _refusal(type(optimizer).__name__, "pass the result of get_megatron_optimizer")
+        if optimizer.config.optimizer not in ("adam", "sgd"):
+            raise _refusal(f"the optimizer {optimizer.config.optimizer!r}", "use adam or sgd")
+
+
+def _masters_in(
+    optimizer: MegatronOptimizer,
+) -> Iterator[tuple[nn.Parameter, torch.Tensor | FlatRange]]:
+    """Yields the parameters for which an optimizer steps another tensor, each with that tensor."""
+    if isinstance(optimizer, DistributedOptimizer):
+        # The shard of an fp32 parameter is a view of it.
+        groups = optimizer.model_float16_groups + optimizer.model_fp32_groups
+        shards = optimizer.shard_fp32_from_float16_groups + optimizer.shard_fp32_groups
+        for parameter, shard in _pairs(groups, shards):
+            span = optimizer._get_model_param_range_map(parameter)["param"]
+            yield parameter, FlatRange(shard, span.start, span.end)
+    elif isinstance(optimizer, Float16OptimizerWithFloat16Params):
+        yield from _pairs(optimizer.float16_groups, optimizer.fp32_from_float16_groups)
+
+
+def _pairs(
+    groups: Sequence[Sequence[nn.Parameter]], others: Sequence[Sequence[torch.Tensor]]
+) -> Iterator[tuple[nn.Parameter, torch.Tensor]]:
+    for group, other in zip(groups, others, strict=True):
+        yield from zip(group, other, strict=True)
+
+
+def _placement_of(
+    name: str, parameter: nn.Parameter, entry: object, master: torch.Tensor | FlatRange | None
+) -> Placement:
+    """Reads a parameter's entry in the sharded state dict, and checks it against its memory."""
+    pieces: Any = entry.build() if isinstance(entry, ShardedTensorFactory) else [entry]
+    if not _are_parts_of(parameter, pieces):
+        raise _refusal(
+            f"the parameter {name!r}, which sharded_state_dict() does not describe as blocks of "
+            "one tensor",
+            "build that layer from ColumnParallelLinear and RowParallelLinear, or their "
+            "counterparts in Transformer Engine",
+        )
+    first, axes = pieces[0], pieces[0].prepend_axis_num
+    blocks = [
+        [(at, at + size) for at, size in zip(x.global_offset[axes:], x.local_shape, strict=True)]
+        for x in pieces
+    ]
+    whole = first.key if _is_tied(parameter) else _renumbered(name, first)
+    return Placement(whole, first.global_shape[axes:], blocks, master=master)
+
+
+def _are_parts_of(parameter: nn.Parameter, pieces: object) -> bool:
+    """Whether the pieces have one key, and are the parameter's rows in their order."""
+    if not isinstance(pieces, list) or not all(isinstance(x, ShardedTensor) for x in pieces):
+        return False
+    if len(pieces) == 1:
+        return bool(pieces[0].data.is_set_to(parameter))
+    sizes = [len(x.data) for x in pieces]
+    if len({x.key for x in pieces}) != 1 or sum(sizes) != len(parameter):
+        return False
+    parts = parameter.split_with_sizes(sizes)
+    return all(x.data.is_set_to(part) for x, part in zip(pieces, parts, strict=True))
+
+
+def _is_tied(parameter: nn.Parameter) -> bool:
+    """Whether it is a later stage's copy of the embedding, which the whole model does not have."""
+    return getattr(parameter, "shared", False) and getattr(parameter, "shared_embedding", False)
+
+
+def _renumbered(name: str, sharded: ShardedTensor) -> str:
+    """Returns a parameter's name with the numbers that its layer and expert have in the model.
+
+    The key itself is no use as a name, since it is that of Transformer Engine's fused layers.
+    """
+    numbers = [*_INDEX.findall(sharded.key), *sharded.global_offset[: sharded.prepend_axis_num]]
+    if len(numbers) != len(_INDEX.findall(name)):
+        raise _refusal(
+            f"the parameter {name!r}, whose numbers do not match its key {sharded.key!r} in "
+            "sharded_state_dict()",
+            "use the layers of TransformerBlock, and SequentialMLP or TEGroupedMLP for experts",
+        )
+    return _INDEX.sub(lambda _: str(numbers.pop(0)), name)
+
+
+def _refusal(what: str, remedy: str) -> UsageError:
+    return UsageError(Reason.CONFIG_CONFLICT, f"an island cannot serve {what}; {remedy}")
