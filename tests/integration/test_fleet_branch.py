@@ -28,6 +28,7 @@ with Learner(model, optimizer, tokens_per_step=8) as learner:
         model(batch).square().mean().backward()
         optimizer.step()
 """
+SEED = "import os, torch; torch.manual_seed(int(os.environ['DILOCO_LEARNER_ID'][-1]))"
 TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2")
 
 
@@ -41,7 +42,7 @@ def contents(folder):
 def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_path, launcher):
     for name in ("main", "branch", "states"):
         (tmp_path / name).mkdir()
-    (script := tmp_path / "train.py").write_text(ISLAND if launcher else SCRIPT)
+    (script := tmp_path / "train.py").write_text(SEED + (ISLAND if launcher else SCRIPT))
     command = (sys.executable, *launcher, optimizer_probe.__file__, tmp_path / "states", script)
     flags = ("--learners", "1", "--global-steps", "0", "--", *map(str, command))
     with closing(Fleet(tmp_path / "main", *flags, settings=SETTINGS)) as main:
@@ -51,7 +52,8 @@ def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_pa
         of_parent = set((tmp_path / "states").iterdir())
         end = int(snapshot.suffix[1:]) + 12
         flags = ("--branch-from", str(main.files.root), "--global-steps", str(end))
-        with closing(Fleet(tmp_path / "branch", *flags, "--learners", "2", settings="")) as branch:
+        larger = ("--learners", "2", "--quorum", "2")
+        with closing(Fleet(tmp_path / "branch", *flags, *larger, settings="")) as branch:
             assert branch.wait() == 0, branch.text()
             assert [x["global_step"] for x in branch.rounds()] == list(range(end - 11, end + 1))
             assert not branch.synchronizer_lines("warning")
