@@ -165,26 +165,27 @@ class PeerJudge:
     def _harm(
         self, old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison], history: _History
     ) -> str:
+        if not self._tolerance:
+            return ""
         both = old, new
         is_high = all(_exceeds(x.loss, x.peer_loss, 1 + self._tolerance) for x in both)
-        if not (self._tolerance and is_high):
-            return ""
-        is_learning = new.loss < (1 - _PROGRESS) * old.loss
+        is_stuck = is_high and new.loss >= (1 - _PROGRESS) * old.loss
         losses = f"its loss is {new.loss:.3g}, against {new.peer_loss:.3g} for its peers"
-        is_useless = all(x.loss >= self._useless_loss(x.peer_loss) for x in both)
-        is_opposed = _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE)
-        if is_useless and is_opposed and not is_learning:
+        if (
+            is_stuck
+            and all(x.loss >= self._useless_loss(x.peer_loss) for x in both)
+            and _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE)
+        ):
             cosine = fmean(x.agreement for x in pushes)
             return f"{losses}, and its pushes undo theirs (cosine {cosine:.2f})"
-        # A trial is cut short, because a noisy loss often seems to fall.
-        if is_learning and not history.was_quarantined:
-            return ""
-        lowest = min(history.peer_losses)
-        have_suffered = _exceeds(new.peer_loss, lowest, 1 + _PEER_RISE)
-        if have_suffered and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):
+        lowest = min(history.peer_losses, default=math.nan)
+        signs = is_stuck, _exceeds(new.peer_loss, lowest, 1 + _PEER_RISE)
+        # Such pushes did harm before, so one sign of it fails a trial.
+        is_shown = any(signs) if history.was_quarantined else all(signs)
+        if is_shown and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):
             return (
                 f"{losses}. Its pushes are {new.size:.1f} times as long as theirs, and their loss "
-                f"has risen from {lowest:.3g}"
+                f"was {lowest:.3g} before"
             )
         return ""
 

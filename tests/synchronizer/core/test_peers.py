@@ -107,9 +107,13 @@ def test_of_two_opposed_learners_only_the_one_that_guesses_is_harmful():
     assert judge(num_learners=2, **HARMFUL["random labels"])[1] == {0: 2}
 
 
-@pytest.mark.parametrize(("before", "harmful"), [(1.8, {0: 2}), (2.2, {})])
-def test_trial_compares_the_peers_with_their_loss_without_the_learner(before, harmful):
-    assert judge(length=20.0, loss=lambda x: 5 * 0.95**x, before_trial=before)[1] == harmful
+@pytest.mark.parametrize(
+    ("before", "loss", "harmful"),
+    [(1.8, lambda _: 2.2, {0: 2}), (2.2, lambda _: 4.0, {0: 2}), (2.2, lambda x: 9 * 0.9**x, {})],
+    ids=["its peers suffer", "it is stuck", "it learns"],
+)
+def test_long_pushes_fail_a_trial_on_one_sign_of_harm(before, loss, harmful):
+    assert judge(length=20.0, loss=loss, before_trial=before)[1] == harmful
 
 
 def test_bearings_are_the_mean_cosines():
