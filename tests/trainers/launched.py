@@ -28,9 +28,11 @@ class Launched(FleetView):
         """Runs a program to a good end, and returns its output."""
         return subprocess.check_output(list(map(str, command)), text=True, **self._options)
 
+    def running(self, *arguments: object) -> contextlib.AbstractContextManager[subprocess.Popen]:
+        return self.started("diloco", "run", "--run-dir", self.files.root, *arguments)
+
     @contextlib.contextmanager
-    def running(self, *arguments: object) -> Iterator[subprocess.Popen]:
-        command = ["diloco", "run", "--run-dir", self.files.root, *arguments]
+    def started(self, *command: object) -> Iterator[subprocess.Popen]:
         with subprocess.Popen(list(map(str, command)), **self._options) as self._launcher:
             try:
                 yield self._launcher

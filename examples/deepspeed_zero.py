@@ -1,0 +1,55 @@
+"""A DeepSpeed loop as an island: a byte-level language model under ZeRO.
+
+    diloco run --learners 2 --global-steps 100 -- deepspeed --num_gpus 2 examples/deepspeed_zero.py
+
+See docs/tutorials/deepspeed.md.
+"""
+
+import argparse
+
+import deepspeed
+import torch
+from common import BATCH, CONTEXT, SAMPLES, ByteModel
+
+from learner_client import Island
+
+ACCUMULATED = 2
+
+parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+parser.add_argument("--stage", type=int, default=3, choices=range(4), help="of ZeRO")
+parser.add_argument("--bf16", action="store_true", help="with master weights in fp32")
+parser.add_argument("--local_rank", help="the deepspeed launcher passes it")
+args = parser.parse_args()
+
+if not torch.cuda.is_available():  # gloo suffices, so DeepSpeed need not compile anything.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+
+model = ByteModel()
+engine, *_ = deepspeed.initialize(
+    model=model,
+    optimizer=torch.optim.AdamW(model.parameters(), lr=1e-2),
+    config={
+        "train_micro_batch_size_per_gpu": BATCH,
+        "gradient_accumulation_steps": ACCUMULATED,
+        "bf16": {"enabled": args.bf16},
+        "zero_optimization": {"stage": args.stage, "reduce_bucket_size": 100_000},
+    },
+)
+
+with Island(engine) as island:
+    index, count = island.rank_shard
+    own = SAMPLES[index::count]
+    chance = torch.Generator().manual_seed(island.seed())
+    while not (island.finished or island.draining):
+        batch = own[torch.randint(len(own), (BATCH,), generator=chance)]
+        loss = engine(batch.to(engine.device))
+        engine.backward(loss)
+        engine.step()
+        if engine.was_step_applied():
+            island.step(num_tokens=ACCUMULATED * BATCH * CONTEXT, loss=loss.item())
+    island.adopt_published()
+
+with torch.no_grad():
+    loss = engine(SAMPLES[:256].to(engine.device))
+print(f"global step {island.global_step}, loss {loss.item():.6f}")
+torch.distributed.destroy_process_group()
