@@ -145,7 +145,8 @@ def check_training(address: str, name: str, before: dict | None) -> dict:
             is_behind.fill_(island.adopt_published() != load_published(published, address))
             dist.all_reduce(is_behind)
     exact = {k: x.detach().clone() for k, x in published.named_parameters() if x.requires_grad}
-    assert not any(torch.equal(x, x.bfloat16().float()) for x in exact.values())
+    # Rounding would show in every tensor. A single number may fit into bf16 by chance.
+    assert not any(torch.equal(x, x.bfloat16().float()) for x in exact.values() if x.numel() > 1)
     published.to(next(engine.parameters()).dtype)
     with torch.no_grad():
         assert engine(TOKENS) == published(TOKENS)
