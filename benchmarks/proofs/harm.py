@@ -264,7 +264,7 @@ def main(results: Path | None, minutes: float, jobs: int) -> None:
         found = {c: [Harm(*row) for row in x] for c, x in zip(CELLS, of_faults, strict=True) if x}
     trials = list(itertools.chain(*sites))
     if found:
-        print(report(found))
+        print(report(found), end="\n\n")
     if trials:
         print(site_report(trials))
     if (done := len(found) + len(sites)) < (total := len(CELLS) + len(SITE_CELLS)):
