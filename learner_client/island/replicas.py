@@ -180,7 +180,8 @@ def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
 def _count_collectives() -> int:
     """Returns the collectives that this process has started in the script's own groups."""
     count = 0
-    for group in dist.distributed_c10d._world.pg_map:
+    groups: list[Any] = list(dist.distributed_c10d._world.pg_map)
+    for group in groups:
         with contextlib.suppress(RuntimeError):  # Not every backend counts.
             count += 0 if group.group_desc == GROUP_NAME else group._get_sequence_number_for_group()
     return count

@@ -46,7 +46,7 @@ class PlacedModel(Parts):
     """
 
     def __init__(self, parts: Sequence[nn.Module], provider: PlacementProvider) -> None:
-        self._placed: dict[nn.Parameter, _Placed] = {}
+        self._placed: dict[Tensor, _Placed] = {}
         self._prefixes: dict[tuple[nn.Module, str], str] = {}
         self._num_views = Counter[str]()
         self.memories: set[Tensor] = set()
@@ -95,9 +95,8 @@ class PlacedModel(Parts):
 
     def before_write(self, names: Collection[str]) -> None:
         """Tells the provider that an update of the tensors with these names follows."""
-        if hasattr(self._provider, "before_write"):
-            written = [k for k, x in self._placed.items() if x.names[0] in names]
-            self._provider.before_write(written)
+        if (tell := getattr(self._provider, "before_write", None)) is not None:
+            tell([k for k, x in self._placed.items() if x.names[0] in names])
             self.settle()
 
     def named_parameters(

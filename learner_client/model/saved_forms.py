@@ -41,11 +41,12 @@ def describe_names(model: nn.Module) -> ExportNames:
 
     A failure is recorded in the result, and not raised.
     """
-    names, shapes = ExportNames(), {}
+    names = ExportNames()
+    shapes = model.shapes if isinstance(model, PlacedModel) else {}
     if isinstance(model, PlacedModel):
         if model.is_renamed:  # The rank's own state_dict() then says nothing about the whole model.
             return names
-        model, shapes = module_of(list(model.parts)), model.shapes
+        model = module_of(list(model.parts))
     # Both run the user's code in a way that it may not expect, which must not prevent training.
     try:
         if any(map(_customizes_state_dict, model.modules())):
