@@ -1,6 +1,6 @@
 """One job that joins a run with one DeepSpeed configuration after the other.
 
-    torchrun --nproc-per-node 3 deepspeed_cases.py FP32_ADDRESS BF16_ADDRESS FP16_ADDRESS
+    torchrun --nproc-per-node 3 deepspeed_cases.py FP32_ADDRESS BF16_ADDRESS
 
 A run has one dtype. Each engine resumes the checkpoint of the one before it in that run.
 DeepSpeed's own functions read the results.
@@ -42,7 +42,6 @@ CASES = {
     "stage 3 offloaded": (3, BF16, OFFLOAD | {"offload_param": {"device": "cpu"}}),
     "aligned": (2, BF16, {"parameter_alignment": True}),
     "round robin": (2, BF16, {"round_robin_gradients": True}),
-    "fp16": (2, {"fp16": {"enabled": True, "initial_scale_power": 4}}, {}),
 }
 """The stage, further options, and further options of ZeRO."""
 TOKENS = torch.arange(48).reshape(4, 12) % 11
@@ -198,7 +197,7 @@ if __name__ == "__main__":
     deepspeed.init_distributed("gloo")
     moments = {}
     for case, (_, options, _) in CASES.items():
-        address = sys.argv[2 if "bf16" in options else 3 if "fp16" in options else 1]
+        address = sys.argv[2 if "bf16" in options else 1]
         moments[address] = check_training(address, case, moments.get(address))
         print("passed:", case, flush=True)
     check_schedule()

@@ -6,12 +6,15 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 import deepspeed
+from accelerate import DistributedType, PartialState
 from datasets import Dataset
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
 from trl import SFTConfig, SFTTrainer
 
+# Only the CPU needs these two lines. Without a GPU, Accelerate takes DeepSpeed for one process.
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
 
 parser = argparse.ArgumentParser()
 parser.add_argument("library", choices=("huggingface", "trl"))

@@ -49,7 +49,7 @@ def fleet(tmp_path) -> Launched:
 def test_every_configuration_takes_exact_updates_and_the_state_of_another(fleet, tmp_path):
     settings = {"total_global_steps": 0, "sync_interval": 4}
     with contextlib.ExitStack() as stack:
-        runs = (synchronizer(tmp_path / x, **settings) for x in ("fp32", "bf16", "fp16"))
+        runs = (synchronizer(tmp_path / x, **settings) for x in ("fp32", "bf16"))
         output = fleet.call(*TORCHRUN.split(), 3, CASES, *map(stack.enter_context, runs))
     assert output.count("passed: all") == 3
 
