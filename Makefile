@@ -284,6 +284,13 @@ quality: $(STAMP)
 bench:
 	@for name in $(BENCHMARKS); do $(MAKE) --no-print-directory "bench-$$name"; done
 
+# Unlike the trainers' layer, this one never gets a wheel, so it runs the code of this tree.
+.make/engines/.installed: $(STAMP) requirements-engines.lock scripts/integrations_environment.py
+	@$(BIN)/python scripts/integrations_environment.py --venv $(@D) --layer engines
+	@touch $@
+
+bench-island: .make/engines/.installed
+
 bench-%: FORCE
 	@if [[ -z "$(filter $*,$(BENCHMARKS))" ]]; then \
 		echo "error: no benchmark is called $*; there are: $(BENCHMARKS)" >&2; exit 64; fi

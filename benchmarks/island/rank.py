@@ -1,4 +1,4 @@
-"""One rank of an FSDP2 job whose inner step is a sleep, as on a GPU. Needs nothing but torch.
+"""One rank of a sharded job whose inner step is a sleep, as on a GPU. FSDP2 needs only torch.
 
 python -m benchmarks.island.rank ANSWERS SYSTEM HUB MILLIONS STEP_S
 
@@ -12,8 +12,9 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -38,15 +39,30 @@ class Member(Protocol):
         """Ends an inner step; returns the full syncs that have been applied."""
 
 
-def sharded_model(millions: float) -> nn.Module:
-    """Returns equal fp32 matrices under FSDP2. No rank ever allocates a whole one."""
+class Job(NamedTuple):
+    """A model, its number of parameters, and a function that adds noise to its n-th matrix."""
+
+    model: nn.Module
+    size: int
+    move: Callable[[int], object]
+
+
+def matrices(millions: float) -> nn.Module:
+    """Returns a model of equal matrices."""
     rows = max(dist.get_world_size(), round(millions * 1e6 / TENSORS / _WIDTH))
+    return nn.Sequential(*(nn.Linear(_WIDTH, rows, bias=False) for _ in range(TENSORS)))
+
+
+def make_job(millions: float) -> Job:
+    """Returns fp32 matrices under FSDP2. No rank ever allocates a whole one."""
     with torch.device("meta"):
-        model = nn.Sequential(*(nn.Linear(_WIDTH, rows, bias=False) for _ in range(TENSORS)))
+        model = matrices(millions)
     fully_shard(model)
-    for shard in shards_of(model.to_empty(device="cpu")):
+    shards = shards_of(model.to_empty(device="cpu"))
+    for shard in shards:
         shard.normal_(0, 0.02)
-    return model
+    noise = 1e-3 * torch.randn_like(shards[0])
+    return Job(model, sum(x.numel() for x in model.parameters()), lambda i: shards[i].add_(noise))
 
 
 def shards_of(model: nn.Module) -> list[torch.Tensor]:
@@ -60,9 +76,8 @@ def measure(system: str, hub: str, millions: float, step_s: float) -> dict[str, 
     ``per_cent`` is the share of the loop's wall time inside ``step``.
     """
     module = importlib.import_module(f"benchmarks.island.with_{system}")
-    model = sharded_model(millions)
-    size, shards = sum(x.numel() for x in model.parameters()), shards_of(model)
-    noise = 1e-3 * torch.randn_like(shards[0])
+    model, size, move = getattr(module, "make_job", make_job)(millions)
+    Path("/proc/self/clear_refs").write_text("5")  # Forgets the peak of building the model.
     with_model = resident_memory(os.getpid())
     member: Member = module.Member(model, hub)
     marks: dict[int, tuple[float, ...]] = {}
@@ -70,8 +85,8 @@ def measure(system: str, hub: str, millions: float, step_s: float) -> dict[str, 
     num_steps = 0
     while WARM_UP_SYNCS + MEASURED_SYNCS not in marks:
         began = time.thread_time()
-        for shard in shards[num_steps % _STRIDE :: _STRIDE]:
-            shard.add_(noise)
+        for index in range(num_steps % _STRIDE, TENSORS, _STRIDE):
+            move(index)
         training_s += time.thread_time() - began
         time.sleep(step_s)
         dist.barrier()  # Stands for the collectives of training, which keep ranks together.

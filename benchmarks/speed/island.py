@@ -1,4 +1,4 @@
-"""Memory and CPU of the busiest rank of an FSDP2 island, with one rank and with four."""
+"""Memory and CPU of the busiest rank of an FSDP2 or ZeRO 3 island, with one rank and with four."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import click
 
 from benchmarks.harness.output import publish
 from benchmarks.harness.process import Process, wait_for
+from benchmarks.harness.released import ROOT
 from benchmarks.island.launch import rank_variables
 from benchmarks.load.processes import Synchronizer
 from benchmarks.peers.environments import environments_option, is_installed, version_of
@@ -21,7 +22,7 @@ from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.text import markdown_table
 
-OURS, TORCHFT = "ours", "torchft"
+OURS, TORCHFT, ZERO = "ours", "torchft", "zero"
 RANKS: Final = 4
 LABELS: Final = {
     "memory": "memory beyond the model, bytes per parameter",
@@ -30,6 +31,9 @@ LABELS: Final = {
 }
 BOUNDS: Final = {"memory": 0.35, "cpu": 0.75, "step": 0.5}
 """For the busiest of `RANKS` ranks over a single rank."""
+ZERO_BOUND: Final = 0.4
+"""Likewise, for the memory under ZeRO 3."""
+_ZERO_PYTHON: Final = ROOT / ".make/engines/bin/python"
 _STEP_S_PER_MILLION: Final = 1e-3
 _MIN_STEP_S: Final = 0.02
 
@@ -40,7 +44,7 @@ Repeats = Sequence[Sequence[Figures]]
 
 def start_hub(stack: ExitStack, folder: Path, system: str, programs: Path) -> tuple[Process, str]:
     """Starts the synchronizer or torchft's lighthouse; returns it with its address."""
-    if system == OURS:
+    if system != TORCHFT:
         flags = "--codec-up=int4", "--codec-down=int4", "--total-global-steps=0"
         server = Synchronizer(stack, folder, 1, *flags)
         stack.callback(server.kill)  # It would wait for the island to leave.
@@ -56,7 +60,7 @@ def measure(
     """Runs one island beside its hub; returns the figures of each rank."""
     step_s = step_s or max(millions * _STEP_S_PER_MILLION, _MIN_STEP_S)
     programs = environments / system / "bin"
-    python = sys.executable if system == OURS else str(programs / "python")
+    python = str({OURS: sys.executable, ZERO: _ZERO_PYTHON}.get(system, programs / "python"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         hub, address = start_hub(stack, Path(name), system, programs)
         ranks = []
@@ -64,7 +68,7 @@ def measure(
             stem = Path(name, f"rank-{rank}")
             arguments = f"{stem}.jsonl", system, address, str(millions), str(step_s)
             command = [python, "-m", "benchmarks.island.rank", *arguments]
-            ranks.append(Process(stack, command, stem, variables))
+            ranks.append(Process(stack, command, stem, variables | {"LOCAL_RANK": str(rank)}))
         wait_for(lambda: all(x.answers() for x in ranks), [hub, *ranks])
         return [x.answers()[0] for x in ranks]
 
@@ -88,32 +92,54 @@ def report(seen: Mapping[str, Mapping[int, Repeats]]) -> tuple[str, list[Goal]]:
     return markdown_table(["busiest rank", "", "1 rank", f"{RANKS} ranks", "ratio"], rows), goals
 
 
+def zero_report(by_ranks: Mapping[int, Repeats]) -> tuple[str, list[Goal]]:
+    """Returns the table and the goal for the memory under ZeRO 3."""
+    one, many = (busiest(by_ranks[count], "memory") for count in (1, RANKS))
+    row = [LABELS["memory"], *map(summary, (one, many, ratios(many, one)))]
+    table = markdown_table(["busiest rank", "1 rank", f"{RANKS} ranks", "ratio"], [row])
+    what = f"memory beyond the model: {RANKS} ranks over 1"
+    return table, [Goal(what, ratios(many, one), ZERO_BOUND)]
+
+
 @click.command(help=__doc__)
 @click.option("--millions", type=click.FloatRange(1), default=300.0, help="Parameters.")
 @click.option("--repeats", type=click.IntRange(1), default=5, help="Runs of our islands.")
+@click.option("--only", type=click.Choice(["fsdp", ZERO]), help="Measure one kind of island.")
 @click.option("--torchft/--no-torchft", default=True, help="Measure torchft's DiLoCo too.")
 @click.option("--write/--no-write", default=True, help="Write the results, or only print them.")
 @environments_option
-def main(millions: float, repeats: int, environments: Path, *, torchft: bool, write: bool) -> None:
+def main(
+    millions: float, repeats: int, environments: Path, *, only: str, torchft: bool, write: bool
+) -> None:
     """Measures and publishes. Exits with 1 if a goal is missed."""
-    if torchft and not is_installed(environments, TORCHFT):
+    if torchft and only != ZERO and not is_installed(environments, TORCHFT):
         raise click.ClickException("torchft is not installed; run make peers, or pass --no-torchft")
-    seen: dict[str, dict[int, list[list[Figures]]]] = {
-        system: {1: [], RANKS: []} for system in ((OURS, TORCHFT) if torchft else (OURS,))
-    }
-    for system, by_ranks in seen.items():
-        for _ in range(repeats if system == OURS else 1):  # Only ours is judged.
+
+    def pairs(system: str) -> dict[int, list[list[Figures]]]:
+        by_ranks: dict[int, list[list[Figures]]] = {1: [], RANKS: []}
+        for _ in range(1 if system == TORCHFT else repeats):  # Only ours are judged.
             for count, found in by_ranks.items():
                 found.append(measure(system, count, millions, environments))
-    table, goals = report(seen)
-    parts = [f"{millions:g}M parameters in fp32 under FSDP2, H = 24.", table, goals_table(goals)]
-    markdown = "\n\n".join(x.strip() for x in parts) + "\n"
-    if write:
-        figure = bars("the busiest rank's share", {x.what: x.values for x in goals})
-        publish("island", {"millions": millions, **seen}, markdown, figure, kind="bench")
-    else:
-        print(markdown)
-    sys.exit(any(statistics.median(x.values) > x.bound for x in goals))
+        return by_ranks
+
+    def show(name: str, model: str, seen: dict, table: str, goals: list[Goal]) -> bool:
+        parts = [f"{millions:g}M parameters in {model}, H = 24.", table, goals_table(goals)]
+        markdown = "\n\n".join(x.strip() for x in parts) + "\n"
+        if write:
+            figure = bars("the busiest rank's share", {x.what: x.values for x in goals})
+            publish(name, {"millions": millions, **seen}, markdown, figure, kind="bench")
+        else:
+            print(markdown)
+        return any(statistics.median(x.values) > x.bound for x in goals)
+
+    is_missed = False
+    if only != ZERO:
+        seen = {system: pairs(system) for system in ((OURS, TORCHFT) if torchft else (OURS,))}
+        is_missed |= show("island", "fp32 under FSDP2", seen, *report(seen))
+    if only != "fsdp":
+        seen, model = {ZERO: pairs(ZERO)}, "bf16 with fp32 master weights under ZeRO 3"
+        is_missed |= show("island-zero", model, seen, *zero_report(seen[ZERO]))
+    sys.exit(is_missed)
 
 
 if __name__ == "__main__":

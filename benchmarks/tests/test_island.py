@@ -9,7 +9,16 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.output import FOLDERS
-from benchmarks.speed.island import LABELS, OURS, RANKS, TORCHFT, busiest, measure, report
+from benchmarks.speed.island import (
+    LABELS,
+    OURS,
+    RANKS,
+    TORCHFT,
+    busiest,
+    measure,
+    report,
+    zero_report,
+)
 from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE
 
 
@@ -24,6 +33,14 @@ def test_one_busy_rank_misses_its_goal(key, bound):
         }
     )
     assert [max(x.values) > x.bound for x in goals] == [x == key for x in LABELS]
+
+
+@pytest.mark.parametrize(("memory", "is_missed"), [(1.5, False), (1.7, True)])
+def test_zero_3_has_a_goal_for_the_busiest_ranks_memory(memory, is_missed):
+    _, (goal,) = zero_report(
+        {1: [[{"memory": 4.0}]], RANKS: [[{"memory": 1.0}, {"memory": memory}]]}
+    )
+    assert (max(goal.values) > goal.bound) == is_missed
 
 
 def test_the_planner_has_the_published_costs():
