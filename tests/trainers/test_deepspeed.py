@@ -27,16 +27,21 @@ SMALL = "--num-fragments 4 --sync-interval 4 --stop-timeout-s 90"
 GLOBAL_STEPS = 40
 
 MAKING = """
-import tokenizers, transformers
+import tokenizers, torch, transformers
+from pydoc_data.topics import topics
 config = transformers.LlamaConfig(
     vocab_size=128, hidden_size=16, intermediate_size=30, num_hidden_layers=2,
     num_attention_heads=2, tie_word_embeddings=True,
 )
-transformers.LlamaForCausalLM(config).save_pretrained("base")
+model = transformers.LlamaForCausalLM(config)
+model.save_pretrained("base")
+rows = torch.tensor(list(" ".join(topics.values()).encode("ascii", "ignore")[:256])).view(16, 16)
+print(model(rows, labels=rows).loss.item())
 letters = tokenizers.Tokenizer(tokenizers.models.WordLevel({chr(x): x for x in range(128)}, "?"))
 tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=letters, eos_token="~")
 tokenizer.save_pretrained("base")
 """
+"""Saves a small model, and prints its loss on the script's held-out rows."""
 
 
 @pytest.fixture
@@ -105,7 +110,7 @@ def test_zero_2_zero_3_and_a_single_process_keep_their_state_and_end_equal(fleet
 )
 def test_an_unchanged_script_saves_the_fleets_model(fleet, tmp_path, library, launcher, file):
     assert "learner_client" not in TRAINER.read_text()
-    fleet.call("python", "-c", MAKING)
+    untrained = float(fleet.call("python", "-c", MAKING))
     flags = f"--learners 2 --quorum 2 --global-steps 16 --integration {library} {SMALL}"
     command = *launcher.split(), 2, TRAINER, library, "--stage", 3
     with fleet.running(*flags.split(), "--", *command) as run:
@@ -118,7 +123,7 @@ def test_an_unchanged_script_saves_the_fleets_model(fleet, tmp_path, library, la
         torch.testing.assert_close(load_file(folder / file), exported, rtol=0, atol=0)
         log = json.loads((folder / "log.json").read_text())
         steps = [x for x in log if "loss" in x]
-        assert steps[-1]["loss"] < steps[0]["loss"]
+        assert log[-1]["eval_loss"] < untrained - 0.01
         rates = [x["learning_rate"] for x in steps]
         assert rates[-1] < 0.3 * max(rates), "the schedule ends with the run"
         assert {x["num_tokens"] for x in fleet.steps(index)} == {2 * 2 * 4 * 16}
