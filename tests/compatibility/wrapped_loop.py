@@ -19,7 +19,8 @@ class DeepSpeedEngine(nn.Module):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self.module = model
+        self.module, self.world_size = model, 1
+        self.optimizer = self.basic_optimizer = None  # as without ZeRO and master weights
 
 
 class _FabricModule(nn.Module):
