@@ -11,6 +11,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.lineages import bits_of
+from diloco_fleet.simulation.oracle import BeyondGuaranteesError
 from diloco_fleet.simulation.synchronizer import SimulatedSynchronizer
 
 _RECOVERY_S: Final = 60.0
@@ -46,13 +47,18 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
 
     Raises:
         StoreLostError: the fleet has rightly stopped merging.
+        BeyondGuaranteesError: it merges, but a standby rightly keeps the rounds of a first seed.
     """
     oracle = fleet.oracle
     target = oracle.num_rounds_published + _ROUNDS_AFTER_RECOVERY
 
     def has_recovered() -> bool:
         _check_store_lost(fleet)
-        return oracle.num_rounds_published >= target and fleet.is_healthy()
+        if oracle.num_rounds_published < target:
+            return False
+        if oracle.was_seeded_again and _have_rounds_of_two_runs(fleet):
+            raise BeyondGuaranteesError
+        return fleet.is_healthy()
 
     assert run_until(fleet, _RECOVERY_S, has_recovered), (
         "the fleet makes no progress after the faults"
@@ -64,6 +70,13 @@ def check_convergence(fleet: Fleet) -> set[tuple[int, Version]]:
         if _is_quiet(fleet):
             return _check_end_state(fleet)
     raise AssertionError("the published copies do not become equal")
+
+
+def _have_rounds_of_two_runs(fleet: Fleet) -> bool:
+    """Returns whether a standby must refuse to follow until an operator empties its store."""
+    with_rounds = (x for x in fleet.synchronizers if (fleet.tip_of(x) or (0, 0))[1])
+    runs = [x.store.read_run() for x in with_rounds]
+    return any(x != runs[0] for x in runs)
 
 
 def _is_store_lost(fleet: Fleet) -> bool:

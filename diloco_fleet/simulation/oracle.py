@@ -39,10 +39,11 @@ from synchronizer_server.store.logs import Cut
 
 
 class BeyondGuaranteesError(Exception):
-    """Two leaders took the same term after more simultaneous faults than the design tolerates.
+    """There were more simultaneous faults than the design tolerates.
 
-    This needs a lease store that loses its data while the leader is partitioned from its peers,
-    before any record of the leader's term has reached them.
+    This needs a lease store that loses its data while the leader is cut off from its peers, before
+    any record of its term has reached them. Two leaders may then take the same term, or an empty
+    store may begin the run again.
     """
 
 
@@ -114,6 +115,11 @@ class Oracle:
         self._seeds: set[Key] = set()
         self._published_at: float | None = None
         self._num_events = 0
+
+    @property
+    def was_seeded_again(self) -> bool:
+        """Whether the run has begun twice, which is an error while `is_strict`."""
+        return len(self._seeds) > 1
 
     @property
     def is_strict(self) -> bool:
