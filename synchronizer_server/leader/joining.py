@@ -330,7 +330,7 @@ class JoinHandler:
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:
         engine = self._engine
-        inherited = self._inherited_shards.get(learner_id)
+        inherited = self._inherited_shard(learner_id)
         shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
         previous, claims = previous_from(request), leases_from(request.leases)
         self._check_leases(request, previous, claims)  # a refused join must change nothing
@@ -367,6 +367,14 @@ class JoinHandler:
                 f"{learner_id} has lost its data leases: {why}; join again without them, and "
                 "discard the training done since its last updates",
             )
+
+    def _inherited_shard(self, learner_id: str) -> int | None:
+        """In a branch, a new id prefers a shard to which no learner of the parent may return."""
+        if not self._inherited_shards or learner_id in self._inherited_shards:
+            return self._inherited_shards.get(learner_id)
+        state = self._engine.core.state
+        used = {*self._inherited_shards.values(), *(x.shard for x in state.roster)}
+        return next((x for x in range(state.settings.num_learners) if x not in used), None)
 
     def _shard(self, learner_id: str, claimed: int | None) -> int:
         state = self._engine.core.state

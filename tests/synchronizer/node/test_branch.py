@@ -88,6 +88,7 @@ async def test_a_branch_trains_to_its_end_beside_its_parent(tmp_path, caplog, is
                         x.sum() for x in wanted
                     )
                     assert script.learner.local_step >= local_step
+                    assert script.learner.shard == "ab".index(learner_id)
                     if learner_id == "a":
                         await snapshot_of(branch, script)
                         await script.train_until(lambda: script.learner.finished)  # noqa: B023
