@@ -3,8 +3,8 @@
     diloco run --learners 2 --total-global-steps 60 -- \
         torchrun --standalone --nproc-per-node 2 examples/tensor_parallel.py
 
-Each rank has some of the hidden units of one MLP. The export has the whole MLP, whatever the number
-of ranks. See docs/islands.md.
+Each rank has some of the hidden units of one MLP. The export has the whole MLP, for any number of
+ranks that divides them. See docs/islands.md.
 """
 
 from pydoc_data.topics import topics

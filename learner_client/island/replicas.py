@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -26,8 +27,10 @@ from learner_client.island.ranks import GROUP_NAME, Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters
-from learner_client.model.tensors import spread_elements
+from learner_client.model.tensors import local_tensor, spread_elements
 from learner_client.model.views import View, whole_name
+
+_LOG: Final = logging.getLogger(__name__)
 
 _STRICT_STEPS: Final = 4
 """A drift in these first steps is an error. A warm-up may begin with a rate of zero."""
@@ -38,7 +41,7 @@ _MIN_STEP: Final = 0.05
 
 _REMEDY: Final = (
     "If they are shards, describe them with placement=... (docs/islands.md) and begin a new run. "
-    "If they are replicas, average their gradients, or pass check_updates=False"
+    "If they are replicas, seed them alike and average their gradients, or pass check_updates=False"
 )
 
 Samples = dict[str, str]
@@ -86,6 +89,7 @@ class ReplicaCheck:
             for a, b in self._pairs
             if first[a.rank] and first[b.rank] and first[a.rank][a.name] != first[b.rank][b.name]
         ]
+        _warn_of_frozen(ranks, own, model)
         self._before: Samples = {}
         self._forward: list[Any] = []
         self._hooks = contextlib.ExitStack()
@@ -96,7 +100,8 @@ class ReplicaCheck:
         self._before = self._sample() if self._is_due(self._num_steps + 1) else {}
         if self._unequal and not self._num_steps:
             for part in self._parts:
-                self._hooks.enter_context(part.register_forward_pre_hook(self._on_input))
+                hook = part.register_forward_pre_hook(self._on_input, with_kwargs=True)
+                self._hooks.enter_context(hook)
                 self._hooks.enter_context(part.register_forward_hook(self._on_output))
 
     def after_step(self) -> list[Any] | None:
@@ -157,9 +162,9 @@ class ReplicaCheck:
         return {name: _encoded(spread_elements(self._own.weights(name))) for name in self._names}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _on_input(self, _: nn.Module, arguments: tuple[object, ...]) -> None:
+    def _on_input(self, _: nn.Module, *arguments: object) -> None:
         tensors = [x for x in tree_leaves(arguments) if type(x) is Tensor]
-        if tensors and not self._forward:
+        if tensors and not self._forward and torch.is_grad_enabled():
             digests = b"".join(digest_of_weights(x) or b"" for x in tensors)
             self._forward += [digests.hex(), _count_collectives()]
 
@@ -167,6 +172,21 @@ class ReplicaCheck:
     def _on_output(self, *_: object) -> None:
         if len(self._forward) == 2:
             self._forward.append(_count_collectives() > self._forward[1])
+
+
+def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
+    """The join does not overwrite frozen weights that the run only compares. A collective."""
+    fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
+    digests = ranks.share({x: _digest_of(own.named[x]) for x in fixed})
+    for name, placement in model.placements.items() if ranks.is_root else ():
+        for holders in placement.values():
+            if len({digests[x.rank].get(x.name) for x in holders} - {None, ""}) > 1:
+                _LOG.warning(
+                    "the frozen parameter %r differs between the ranks, and is not made equal; "
+                    'load it on every rank, or pass frozen_weights="shared"',
+                    name,
+                )
+                return
 
 
 def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
@@ -185,6 +205,11 @@ def _count_collectives() -> int:
         with contextlib.suppress(RuntimeError):  # Not every backend counts.
             count += 0 if group.group_desc == GROUP_NAME else group._get_sequence_number_for_group()
     return count
+
+
+def _digest_of(tensor: Tensor) -> str:
+    is_offloaded = not local_tensor(tensor).untyped_storage().nbytes()
+    return "" if is_offloaded else (digest_of_weights(spread_elements(tensor)) or b"").hex()
 
 
 def _encoded(values: Tensor) -> str:

@@ -87,7 +87,8 @@ class WholeModel:
         self.placements = {name: _placement(name, x, firsts) for name, x in by_name.items()}
         if batches is None:
             _check_stages(stages)
-        if batches is not None or len(set(stages)) > 1:
+        # A script with placements has named its stages and shards, so the rest are replicas.
+        if not any(described) and (batches is not None or len(set(stages)) > 1):
             self._check_replicas(ranks, own, stages, batches or ())
 
     def name_of(self, name: str) -> str:
@@ -233,7 +234,6 @@ def _across_stages(
         (first, x)
         for x in others
         if x.name == first.name
-        and VIEW_MARK not in x.name
         and (
             stages[x.rank] != stages[first.rank]
             or batch_of.get(x.rank, -1) == batch_of.get(first.rank)

@@ -195,7 +195,10 @@ async def test_updates_reach_flat_master_weights_without_rounding(jobs, tmp_path
         ("halves of a layer", "step 1: parameter '0.weight' began with different weights"),
         ("experts", "step 1: parameter '1.weight' drifts apart between ranks 0 and 1"),
         ("experts after a warm-up", "step 2: parameter '1.weight' drifts apart"),
+        ("halves, called with keywords", "step 1: parameter '0.weight' began with different"),
         ("experts, unchecked", "trains"),
+        ("experts with a placement", "trains"),
+        ("gathered features after a dry run", "trains"),
         ("different first weights", "trains"),
         ("different first weights, one batch", "trains"),
         ("gathered features", "trains"),
@@ -208,6 +211,11 @@ async def test_plain_tensors_of_one_name_must_be_replicas(jobs, which, expected)
     (found,) = set(await jobs()(cases.replicas, which))
     assert found.startswith(expected)
     assert expected == "trains" or "placement=" in found
+
+
+async def test_frozen_replicas_that_differ_get_a_warning(jobs):
+    assert await jobs()(cases.warnings_of_frozen_replicas, False) == [[]] * 4
+    assert await jobs()(cases.warnings_of_frozen_replicas, True) == [["0.weight"], [], [], []]
 
 
 @pytest.mark.parametrize("kind", ["tensor", "zero 2"])

@@ -22,7 +22,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import DilocoError, Reason
-from learner_client import Island, OptimizerState, RunSettings
+from learner_client import Island, OptimizerState, Placement, RunSettings
 from learner_client.island import shares, transfers
 from learner_client.island.lane import Lane
 from learner_client.model.frozen import digest_of_weights
@@ -342,6 +342,10 @@ def replicas(which: str) -> str:
     """Trains a model of plain tensors. Returns the step and the error, or else "trains"."""
     model, train_step = placed_models.REPLICAS[which]()
     options = {"check_updates": False} if "unchecked" in which else {}
+    if "placement" in which:
+        own = f"expert.{dist.get_rank()}"
+        options["placement"] = lambda name, x: Placement(own, x.shape) if name[0] == "1" else None
+        options["data_parallel"] = dist.get_rank(), 4
     with Island(
         model, mode="local", settings=RunSettings(strategy="sub-tensor"), **options
     ) as island:
@@ -353,6 +357,14 @@ def replicas(which: str) -> str:
         except DilocoError as error:
             return f"step {step}: {error.message}"
     return "trains"
+
+
+def warnings_of_frozen_replicas(seed_by_rank: bool) -> list[str]:
+    torch.manual_seed(dist.get_rank() * seed_by_rank)
+    model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4))
+    with mock.patch("learner_client.island.replicas._LOG") as log:
+        Island(model, mode="local", frozen_weights="fixed").close()
+    return [x.args[1] for x in log.warning.call_args_list]
 
 
 def tokens_and_samples() -> list:

@@ -129,7 +129,12 @@ def loop(
     def step(number):
         optimizer.param_groups[0]["lr"] = 0.0 if number == 1 and options.get("warms_up") else 0.01
         optimizer.zero_grad()
-        (model(torch.randn(4, 8)) - torch.randn(4, 8)).square().mean().backward()
+        inputs = torch.randn(4, 8)
+        if number == 1 and options.get("dry_run"):
+            with torch.no_grad():
+                model(torch.ones(4, 8))
+        outputs = model(input=inputs) if options.get("keywords") else model(inputs)
+        (outputs - torch.randn(4, 8)).square().mean().backward()
         for name, parameter in model.named_parameters():
             if averages(number, name):
                 dist.all_reduce(parameter.grad)
@@ -149,6 +154,11 @@ REPLICAS = {
     "halves of a layer": lambda: _unequal(
         has_one_batch=True, last=Summed, averages=lambda *_: False
     ),
+    "halves, called with keywords": lambda: _unequal(
+        has_one_batch=True, last=Summed, averages=lambda *_: False, keywords=True
+    ),
+    "gathered features after a dry run": lambda: _unequal(last=Summed, dry_run=True),
+    "experts with a placement": lambda: _experts(has_one_seed=False),
     "experts": _experts,
     "experts after a warm-up": lambda: _experts(warms_up=True),
     "experts, unchecked": _experts,
