@@ -22,8 +22,9 @@ from learner_client import Learner
 
 model = torch.nn.Sequential(*[torch.nn.Linear(7, 7) for _ in range(3)])
 optimizer = torch.optim.AdamW(model.parameters())
+data = torch.randn(100, 8, 7)  # before the join, which restores the generator
 with Learner(model, optimizer, tokens_per_step=8) as learner:
-    for batch in learner.batches(torch.randn(100, 8, 7)):
+    for batch in learner.batches(data):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
         optimizer.step()
