@@ -34,7 +34,8 @@ TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2")
 
 
 def contents(folder):
-    return {x: (x.read_bytes(), x.stat().st_ctime_ns) for x in folder.rglob("*") if x.is_file()}
+    """Not the ctime, which the parent changes when it prunes its store's links to these files."""
+    return {x: (x.read_bytes(), x.stat().st_mtime_ns) for x in folder.rglob("*") if x.is_file()}
 
 
 @pytest.mark.parametrize(
