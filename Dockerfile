@@ -10,7 +10,7 @@
 # A torch wheel in wheels/ is taken instead of the index's; it enters no layer.
 ARG BASE=python:3.11-slim-bookworm
 ARG COMPILER=auto
-ARG VERSION=0.4.0
+ARG VERSION=0.5.0
 ARG REVISION=unknown
 
 # The pinned dependencies of both images, so this layer changes only with the lock file. The
@@ -68,6 +68,7 @@ RUN --mount=type=cache,target=/root/.cache/pip \
     pip install --quiet --constraint requirements.lock setuptools
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY protos protos
+COPY decoupled_diloco decoupled_diloco
 COPY synchronizer_server synchronizer_server
 COPY learner_client learner_client
 COPY diloco_fleet diloco_fleet

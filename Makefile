@@ -41,13 +41,13 @@ BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)
 RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers \
 	test-lowest test-newest storm load fuzz docs test-slurm test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
-KERNELS := setup.py $(wildcard protos/decoupled_diloco/kernels/*.[ch])
+KERNELS := setup.py $(wildcard decoupled_diloco/kernels/*.[ch])
 
 $(STAMP): pyproject.toml requirements.lock scripts/setup.sh scripts/setup_environment.py $(KERNELS)
 	@scripts/setup.sh --venv $(VENV) --torch $(TORCH) $(if $(filter undefined,$(origin TORCH_INDEX)),,--index '$(TORCH_INDEX)')
 	@touch $@
 
-$(LAYER)/.installed: $(STAMP) requirements-integrations.lock scripts/integrations_environment.py
+$(LAYER)/.installed: $(STAMP) requirements/integrations.lock scripts/integrations_environment.py
 	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER)
 	@touch $@
 
@@ -81,7 +81,7 @@ help:
 	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-churn'
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
-	@echo 'make protos       regenerate the modules of protos/ after a change of a .proto'
+	@echo 'make protos       regenerate decoupled_diloco/v1/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
 	@echo 'make docs         write the tables in docs/, and build the site with the API reference into artifacts/site/'
 	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
@@ -126,7 +126,7 @@ test-gpu: $(STAMP)
 	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes \
 		tests/gpu tests/learner/model/test_parameters.py::test_a_gpu_capture_is_unaffected_by_the_next_step $(ARGS)
 
-.make/trainers-%/.installed: $(STAMP) requirements-%.lock scripts/integrations_environment.py
+.make/trainers-%/.installed: $(STAMP) requirements/%.lock scripts/integrations_environment.py
 	@$(BIN)/python scripts/integrations_environment.py --venv $(@D) --layer $*
 	@touch $@
 
@@ -206,7 +206,7 @@ lint: $(STAMP)
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/ruff format --quiet --check .
 	@$(BIN)/mypy --no-error-summary
-	@PYTHONPATH=protos $(BIN)/lint-imports --no-cache --no-logo
+	@$(BIN)/lint-imports --no-cache --no-logo
 	@$(BIN)/buf lint protos
 	@$(BIN)/buf format --diff --exit-code protos
 	@for image in protos/released/*.binpb; do $(BIN)/buf breaking protos --against "$$image"; done
@@ -225,7 +225,7 @@ chaos: $(STAMP)
 storm: $(STAMP)
 	@$(BIN)/python -u -m benchmarks.proofs.storm --seconds 60 --pace 0.1 --plays 3 --no-write $(ARGS)
 
-$(DOCS_LAYER)/.installed: $(STAMP) requirements-docs.lock scripts/integrations_environment.py
+$(DOCS_LAYER)/.installed: $(STAMP) requirements/docs.lock scripts/integrations_environment.py
 	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs
 	@touch $@
 
@@ -258,12 +258,12 @@ kernels:
 protos: $(STAMP)
 	@$(BIN)/buf format --write protos
 	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
-		--python_out=protos --grpc_python_out=protos --mypy_out=protos --mypy_grpc_out=protos $(PROTOS)
+		--python_out=. --grpc_python_out=. --mypy_out=. --mypy_grpc_out=. $(PROTOS)
 
 # Records the protobuf messages of a release. `make lint` rejects changes that break them.
 .PHONY: released-protos
 released-protos: $(STAMP)
-	@$(BIN)/buf build protos --exclude-source-info --output "protos/released/$$(PYTHONPATH=protos \
+	@$(BIN)/buf build protos --exclude-source-info --output "protos/released/$$( \
 		$(BIN)/python -c 'from decoupled_diloco.protocol import PROTOCOL_VERSION as v; print(v)').binpb"
 
 proof-%: FORCE
@@ -290,7 +290,7 @@ bench:
 	@for name in $(BENCHMARKS); do $(MAKE) --no-print-directory "bench-$$name"; done
 
 # Unlike the trainers' layer, this one never gets a wheel, so it runs the code of this tree.
-.make/engines/.installed: $(STAMP) requirements-engines.lock scripts/integrations_environment.py
+.make/engines/.installed: $(STAMP) requirements/engines.lock scripts/integrations_environment.py
 	@$(BIN)/python scripts/integrations_environment.py --venv $(@D) --layer engines
 	@touch $@
 
@@ -331,5 +331,5 @@ lock-integrations: $(STAMP)
 .PHONY: clean
 clean:
 	@rm -rf $(VENV) $(LAYER) .peers .make artifacts build dist *.egg-info .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
-	@rm -f protos/decoupled_diloco/kernels/*.so
+	@rm -f decoupled_diloco/kernels/*.so
 	@find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +

@@ -38,7 +38,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
-          paths: [., protos]
+          paths: [.]
           options:
             docstring_options: {warn_missing_types: false, warn_unknown_params: false}
             filters: ["!^_"]

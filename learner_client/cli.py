@@ -52,7 +52,7 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     """
     stop = stop_on_signals()
     with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
-        from learner_client.train.identity import identified
+        from learner_client.launcher.identity import identified
 
         loaded = _load(LearnerSettings, "learner", flags, config_file, _learner_variables(flags))
         settings = identified(loaded.value)

@@ -30,7 +30,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
-KERNELS = ROOT / "protos" / "decoupled_diloco" / "kernels"
+KERNELS = ROOT / "decoupled_diloco" / "kernels"
 CHOICE_FILE = "diloco-torch"
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PROBE_TIMEOUT_S = 5.0

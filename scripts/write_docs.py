@@ -19,8 +19,8 @@ from decoupled_diloco.config.fields import (
 from decoupled_diloco.telemetry.metrics import BUILD_INFO
 from diloco_fleet.commands import run, simulate
 from diloco_fleet.local import settings as fleet_settings
+from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.model import FleetModel
 from learner_client import cli as learner
 from learner_client.monitoring import metrics as learner_metrics
 from synchronizer_server import cli as synchronizer
@@ -28,7 +28,7 @@ from synchronizer_server.stats import metric_table
 
 ROOT = Path(__file__).resolve().parents[1]
 CONFIGURATION = ROOT / "docs" / "configuration.md"
-NAMES = ROOT / "protos" / "decoupled_diloco" / "config" / "names.py"
+NAMES = ROOT / "decoupled_diloco" / "config" / "names.py"
 REFERENCE = ROOT / "docs" / "reference.md"
 
 SECTIONS = {

@@ -22,7 +22,7 @@ from packaging.version import Version
 ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 LAYERS = {
-    name: ROOT / f"requirements-{name}.lock"
+    name: ROOT / f"requirements/{name}.lock"
     for name in ("integrations", "torchtitan", "engines", "docs")
 }
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")

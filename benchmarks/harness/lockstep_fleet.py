@@ -29,7 +29,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.fragments.merger import Merger, Staged
-from synchronizer_server.leader.peers import PeerMonitor
+from synchronizer_server.leader.health.peers import PeerMonitor
 from synchronizer_server.stats.run_warnings import RunWarnings
 
 

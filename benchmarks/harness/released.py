@@ -34,6 +34,7 @@ def import_variables(source: Path) -> dict[str, str]:
     """Environment variables that put a source tree before the installed packages.
 
     Tests and benchmarks, which the released tree lacks, still come from this checkout.
+    Releases up to 0.4.0 keep `decoupled_diloco` in ``protos/``.
     """
     path = os.pathsep.join(map(str, [source, source / "protos", ROOT]))
     return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}

@@ -11,13 +11,13 @@ from typing import Any
 
 from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.report.plots import new_figure
-from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.baselines import BASELINES
-from diloco_fleet.simulation.scale.model import (
+from diloco_fleet.planning.baselines import BASELINES
+from diloco_fleet.planning.model import (
     FleetModel,
 )
-from diloco_fleet.simulation.scale.simulate import simulate
+from diloco_fleet.planning.simulate import simulate
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 
 SHARES = (0.5, 0.75, 0.9, 0.95, 0.99)
 PAPER = {

@@ -9,10 +9,10 @@ from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.model import COUNT, FleetModel
+from diloco_fleet.planning.simulate import simulate
 from diloco_fleet.report.plots import new_figure
 from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.model import COUNT, FleetModel
-from diloco_fleet.simulation.scale.simulate import simulate
 
 CHIPS = (150e3, 300e3, 600e3, 1.2e6, 2.4e6)
 FLEETS = {"1, not elastic": 1, "1": 1, "2": 2, "4": 4, "8": 8, "16": 16}

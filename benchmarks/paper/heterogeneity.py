@@ -8,13 +8,13 @@ from statistics import fmean
 
 from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.report.plots import new_figure
-from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.baselines import BASELINES
-from diloco_fleet.simulation.scale.model import (
+from diloco_fleet.planning.baselines import BASELINES
+from diloco_fleet.planning.model import (
     FleetModel,
 )
-from diloco_fleet.simulation.scale.simulate import simulate
+from diloco_fleet.planning.simulate import simulate
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 
 MODEL = FleetModel(mtbi=math.inf, params=2e9, speed_spread=0.18, step_jitter=0.1, duration=3600.0)
 RUNS = {

@@ -30,12 +30,12 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.simulate import make_timelines, simulate
+from diloco_fleet.planning.timeline import Timeline
 from diloco_fleet.replay.host import Trainer, vector_of
 from diloco_fleet.replay.run import replay
 from diloco_fleet.replay.trainer import ShippedTrainer
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
-from diloco_fleet.simulation.scale.timeline import Timeline
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate
@@ -50,7 +50,7 @@ MODELS: Final = ("mlp", "transformer")
 WIDE: Final = "tiny-wide"
 """The preset ``tiny`` with feed-forward layers of 288, which gives it 504,672 parameters."""
 SEQUENCE_LENGTH: Final = 16
-_PACKAGES: Final = ("protos", "synchronizer_server", "learner_client", "diloco_fleet")
+_PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
 _RUN: Final = RunSettings(num_learners=8, num_fragments=12, sync_interval=12)
 

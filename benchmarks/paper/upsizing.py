@@ -8,14 +8,14 @@ from statistics import fmean
 
 from benchmarks.harness.output import SEEDS, publish, spread
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.report.plots import new_figure
-from diloco_fleet.report.text import markdown_table
-from diloco_fleet.simulation.scale.model import (
+from diloco_fleet.planning.model import (
     INNER_STATE_BITS,
     PARAMETER_BITS,
     FleetModel,
 )
-from diloco_fleet.simulation.scale.simulate import simulate
+from diloco_fleet.planning.simulate import simulate
+from diloco_fleet.report.plots import new_figure
+from diloco_fleet.report.text import markdown_table
 
 COPY_STEPS = (1, 2, 4, 6, 8, 12, 24)
 MODEL = FleetModel(mtbi=math.inf, step=1.0, day=100.0, night=1e4, duration=400.0, scavenged=1)

@@ -14,9 +14,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from decoupled_diloco.values.versions import Version
+from diloco_fleet.planning.exact import SimulatedLearner
 from diloco_fleet.replay.host import LocalHost
 from diloco_fleet.replay.traces import ProcessId
-from diloco_fleet.simulation.scale.exact import SimulatedLearner
 from learner_client.checkpoint.training_state import Tensors
 from synchronizer_server.tape.synthetic import SyntheticTape
 
@@ -35,7 +35,7 @@ def late_updates(lag_s: float) -> AbstractContextManager[object]:
             super().update(fragment, version)
             self._updates[-1] = (self._updates[-1][0] + self.index * lag_s, fragment, version)
 
-    return patch("diloco_fleet.simulation.scale.simulate.SimulatedLearner", LateLearner)
+    return patch("diloco_fleet.planning.simulate.SimulatedLearner", LateLearner)
 
 
 def decayed_residual(factor: float) -> AbstractContextManager[object]:

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from decoupled_diloco.config.spellings import DAY_S
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.simulate import Mode, ScaleOutcome, simulate
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.simulate import Mode, ScaleOutcome, simulate
 
 MODEL = FleetModel(chips=2.4e6)
 SHARED_SEEDS = (0, 1)

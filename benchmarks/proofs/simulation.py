@@ -40,7 +40,7 @@ MOST_FAILURES = 20
 ROOT = Path(__file__).parents[2]
 STATE = Path(__file__).with_suffix(".json")
 CODE = (
-    "protos/decoupled_diloco",
+    "decoupled_diloco",
     "synchronizer_server",
     "learner_client",
     "diloco_fleet/relay",

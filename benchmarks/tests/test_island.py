@@ -19,7 +19,7 @@ from benchmarks.speed.island import (
     report,
     zero_report,
 )
-from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE
+from diloco_fleet.planning.ranks import ALONE, EXCHANGE
 
 
 @pytest.mark.parametrize(("key", "bound"), [("memory", 0.35), ("cpu", 0.75), ("step", 0.5)])

@@ -23,18 +23,18 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
-from diloco_fleet.report.plots import new_figure, save_figure
-from diloco_fleet.simulation.scale.chart_values import (
+from diloco_fleet.planning.chart_values import (
     MARGIN,
     chart_values,
     leader_busy_cores,
 )
-from diloco_fleet.simulation.scale.model import CODEC_BITS, COUNT, RATE, FleetModel
-from diloco_fleet.simulation.scale.options import fleet_options, load_fleet
-from diloco_fleet.simulation.scale.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
-from diloco_fleet.simulation.scale.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
-from diloco_fleet.simulation.scale.relays import SiteSizing, size_site
-from diloco_fleet.simulation.scale.sizing import Hub, Sizing, size_hub
+from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
+from diloco_fleet.planning.options import fleet_options, load_fleet
+from diloco_fleet.planning.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
+from diloco_fleet.planning.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
+from diloco_fleet.planning.relays import SiteSizing, size_site
+from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
+from diloco_fleet.report.plots import new_figure, save_figure
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
 

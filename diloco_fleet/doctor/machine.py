@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.machine import nearest_existing
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.findings import Check, Finding, skipped
-from diloco_fleet.simulation.scale.ranks import STATE_COPY_BYTES
+from diloco_fleet.planning.ranks import STATE_COPY_BYTES
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
 

@@ -24,9 +24,9 @@ from learner_client.sync.uplink import Uplink, Upload
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.runner import Runner
+from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.inbox import Inbox
-from synchronizer_server.shards.obeying import Obeying
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT, not_connected
 
 

@@ -13,12 +13,12 @@ from synchronizer_server.core.data.records import DataRecord, LeaseRecord
 from synchronizer_server.core.effects import Effect
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.links import SlowLinks
+from synchronizer_server.core.norm_bound import NormScale
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import DrainRecord
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
-from synchronizer_server.core.scale import NormScale
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

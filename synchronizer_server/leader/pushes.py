@@ -27,7 +27,7 @@ from synchronizer_server.fragments.staging import (
 )
 from synchronizer_server.fragments.updates import FULL_CODEC
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.relayed_pushes import push_through_relays
+from synchronizer_server.leader.sites.relayed_pushes import push_through_relays
 from synchronizer_server.leader.staging import (
     failed,
     ranges_at_hub,

@@ -22,7 +22,7 @@ from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.frozen_pieces import FrozenPieces
-from synchronizer_server.leader.sites import Sites
+from synchronizer_server.leader.sites.routing import Sites
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 

@@ -14,9 +14,9 @@ from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.relay_links import RelayLink
-from synchronizer_server.leader.site_monitor import learners_by_site
-from synchronizer_server.leader.sites import Site
+from synchronizer_server.leader.sites.monitor import learners_by_site
+from synchronizer_server.leader.sites.relay_links import RelayLink
+from synchronizer_server.leader.sites.routing import Site
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.shards.status import shard_statuses
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from decoupled_diloco.codecs.base import BLOCK_SIZES
 from decoupled_diloco.kernels import Coded, Floats, Format, Sum
-from synchronizer_server.core.peers import Bearing
+from synchronizer_server.core.health.peers import Bearing
 
 _RUN: Final = max(BLOCK_SIZES)
 """Consecutive elements that are sampled together. They are whole blocks of every codec."""

@@ -13,7 +13,7 @@ from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.relay_links import RelayLink
+from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.shards.session import BEATS_PER_TIMEOUT
 from synchronizer_server.tasks import cancel

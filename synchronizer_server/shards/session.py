@@ -25,9 +25,9 @@ from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update
+from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.inbox import Inbox
-from synchronizer_server.shards.obeying import Obeying
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
 from synchronizer_server.shards.store import RangeStore

@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 import decoupled_diloco.v1
+import diloco_fleet
 from decoupled_diloco import errors, health
 from diloco_fleet.cli import diloco
 from learner_client.cli import cli as diloco_learner
@@ -58,7 +59,7 @@ def _commands(name: str, command: click.Command) -> Iterator[str]:
 
 def programs() -> Iterator[str]:
     """Yields the console scripts that an installation provides."""
-    pyproject = Path(errors.__file__).parents[2] / "pyproject.toml"
+    pyproject = Path(diloco_fleet.__file__).parents[1] / "pyproject.toml"
     for name, target in tomllib.loads(pyproject.read_text())["project"]["scripts"].items():
         yield f"{name} = {target}"
 

@@ -13,7 +13,7 @@ from tests.support.fleet.harness import assert_refused, diloco
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
-PATHS = os.pathsep.join((str(ROOT / "protos"), str(ROOT)))
+PATHS = str(ROOT)
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ def generated_under(folder: Path) -> dict[str, str]:
     return {
         str(path.relative_to(folder)): path.read_text()
         for pattern in GENERATED
-        for path in folder.rglob(pattern)
+        for path in (folder / "decoupled_diloco").rglob(pattern)
     }
 
 
@@ -44,7 +44,7 @@ def fresh(tmp_path_factory) -> dict[str, str]:
 
 
 def test_the_generated_modules_are_those_of_the_protos(fresh):
-    committed = generated_under(PROTOS)
+    committed = generated_under(ROOT)
     assert sorted(committed) == sorted(fresh), "run make protos"
     differing = [name for name, text in fresh.items() if committed[name] != text]
     assert not differing, "run make protos"
@@ -100,7 +100,7 @@ def test_nothing_breaks_the_wire_of_a_version_that_is_still_spoken(image):
 )
 def test_breaking_changes_are_reported(before, after, tmp_path):
     protos = tmp_path / "protos"
-    shutil.copytree(PROTOS, protos, ignore=shutil.ignore_patterns("*.py*", "released"))
+    shutil.copytree(PROTOS, protos, ignore=shutil.ignore_patterns("released"))
     path = protos / "decoupled_diloco" / "v1" / "types.proto"
     text = path.read_text()
     assert text.count(before) == 1

@@ -142,7 +142,7 @@ def test_make_installs_again_after_a_change_of_the_kernels(tmp_path, name):
         return subprocess.run(command, check=False, cwd=ROOT, capture_output=True).returncode == 0
 
     assert is_current()
-    assert not is_current(f"--what-if=protos/decoupled_diloco/kernels/{name}")
+    assert not is_current(f"--what-if=decoupled_diloco/kernels/{name}")
 
 
 def pins_of(lock: Path) -> dict[str, str]:

@@ -14,7 +14,7 @@ from decoupled_diloco.errors import CATALOGUE, Reason
 from tests.support.parsing import parsed
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("protos", "synchronizer_server", "learner_client", "diloco_fleet")
+PACKAGES = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 SHIPPED = (*PACKAGES, "benchmarks", "scripts", "examples")
 MAX_FUNCTION_LINES = 60
 UNSAFE_MODULES = {"pickle", "_pickle", "cloudpickle", "dill", "shelve", "marshal", "joblib"}

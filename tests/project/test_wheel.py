@@ -16,12 +16,13 @@ pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {
-    "decoupled_diloco": ROOT / "protos" / "decoupled_diloco",
+    "decoupled_diloco": ROOT / "decoupled_diloco",
     "synchronizer_server": ROOT / "synchronizer_server",
     "learner_client": ROOT / "learner_client",
     "diloco_fleet": ROOT / "diloco_fleet",
 }
-SHIPPED = {".py", ".pyi", ".proto", ".typed", ".lua", ".toml", ".html", ".js", ".css", ".svg"}
+SCHEMAS = ROOT / "protos"
+SHIPPED = {".py", ".pyi", ".typed", ".lua", ".toml", ".html", ".js", ".css", ".svg"}
 EXTENSION = "decoupled_diloco/kernels/_native.abi3.so"
 MERGE = """
 import numpy as np
@@ -59,10 +60,10 @@ def sdist(tmp_path_factory) -> Path:
     source = tmp_path_factory.mktemp("source")
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    for folder in PACKAGES.values():
+    for folder in (*PACKAGES.values(), SCHEMAS):
         ignore = shutil.ignore_patterns("__pycache__", "*.egg-info")
         shutil.copytree(folder, source / folder.relative_to(ROOT), ignore=ignore)
-    (source / "protos" / EXTENSION).write_text("stale")
+    (source / EXTENSION).write_text("stale")
     done = python("-m", "build", "--sdist", "--no-isolation", cwd=source)
     assert done.returncode == 0, done.stderr
     (found,) = (source / "dist").iterdir()
@@ -140,6 +141,7 @@ def test_the_wheel_holds_every_module_stub_proto_and_type_marker(wheel_names):
         for path in folder.rglob("*")
         if path.suffix in SHIPPED
     }
+    wanted |= {str(path.relative_to(SCHEMAS)) for path in SCHEMAS.rglob("*.proto")}
     missing = sorted(wanted - wheel_names)
     assert not missing, f"missing in the wheel (pyproject: packages, package-data): {missing}"
     for package in PACKAGES:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec, zstd
-from diloco_fleet.simulation.scale.model import CODEC_BITS
+from diloco_fleet.planning.model import CODEC_BITS
 from tests.shared.test_codecs_blockwise import through
 from tests.support.kernels import portable, randn
 

@@ -47,7 +47,7 @@ BUILDS = {"avx512": "-UPORTABLE", "avx2": "-DWITHOUT_AVX512", "portable": "-DPOR
 def run_sanitized(request, tmp_path_factory):
     """Builds the extension, and returns a function that runs a script with it."""
     library = tmp_path_factory.mktemp("sanitized") / "_native.so"
-    sources = sorted((ROOT / "protos/decoupled_diloco/kernels").glob("*.c"))
+    sources = sorted((ROOT / "decoupled_diloco/kernels").glob("*.c"))
     include = sysconfig.get_path("include")
     flags = [*FLAGS, BUILDS[request.param], "-I", include]
     subprocess.run([compiler(), *flags, *sources, "-o", library], check=True)
@@ -56,7 +56,7 @@ def run_sanitized(request, tmp_path_factory):
         "LD_PRELOAD": runtime.strip(),
         "ASAN_OPTIONS": "detect_leaks=0:malloc_context_size=0",  # Python frees little at exit.
         "PYTHONMALLOC": "malloc",  # Python's own allocator would hide overruns.
-        "PYTHONPATH": os.pathsep.join([str(ROOT / "protos"), str(ROOT)]),
+        "PYTHONPATH": str(ROOT),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_ADDOPTS": "",
     }

@@ -20,9 +20,9 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 CORE_TESTS = ROOT / "tests" / "synchronizer" / "core"
 TESTS = (
-    "pace", "pushes", "rounds", "commit", "membership", "waits", "traces", "scale", "quarantine",
-    "counters", "roll_back", "store_lost", "random_fleets", "forced_promotion", "election",
-    "deadlines",
+    "pace", "pushes", "rounds", "commit", "membership", "waits", "traces", "norm_bound",
+    "quarantine", "counters", "roll_back", "store_lost", "random_fleets", "forced_promotion",
+    "election", "deadlines",
 )  # fmt: skip
 FIRST_TESTS = {
     "election": (
@@ -35,7 +35,7 @@ FIRST_TESTS = {
     "commit": ("commit_in_any_order", "publish_before_persist", "a_failed_persist_is_not_retried"),
     "rounds": ("two_rounds_collect", "rounds_are_not_paced"),
     "membership": ("a_lost_seeder_is_waited_for",),
-    "scale": ("the_longest_outer_gradient_sets_the_scale", "a_refused_norm_moves_the_scale"),
+    "norm_bound": ("the_longest_outer_gradient_sets_the_scale", "a_refused_norm_moves_the_scale"),
     "quarantine": (
         "quarantined_learner_is_pulled", "quarantined_learner_stays_pending",
         "quarantine_never_ends", "probed_learner_is_pulled_by_every_round",
@@ -132,13 +132,13 @@ MUTANTS = (
     Mutant("a_failed_persist_is_not_retried", "scheduler",
            "        round_.retry_at = now + event.retry_after_s\n",
            "        round_.retry_at = 1e9\n"),
-    Mutant("the_longest_outer_gradient_sets_the_scale", "scale",
+    Mutant("the_longest_outer_gradient_sets_the_scale", "norm_bound",
            "statistics.median_high([statistics.median(x)", "max([statistics.median(x)"),
     Mutant("a_refused_norm_moves_the_scale", "pushes",
            "        bound = scale.bound(key.fragment, num_steps)\n",
            "        bound = scale.bound(key.fragment, num_steps)\n"
            "        scale.observe(key.fragment, key.learner_id, event.norm, 1)\n"),
-    Mutant("half_of_the_fleet_moves_the_bound", "scale",
+    Mutant("half_of_the_fleet_moves_the_bound", "norm_bound",
            "statistics.median_low(", "statistics.median_high("),
     Mutant("quarantined_learner_is_pulled", "roster",
            "        return self.live and not self.quarantine\n", "        return self.live\n"),
@@ -306,7 +306,7 @@ def _child(core: Path, output: Path, tests: tuple[str, ...]) -> int:
 
 def main(names: list[str]) -> int:
     """Prints one line per mutant; returns 1 where one survives."""
-    sys.path[:0] = [str(ROOT / "protos"), str(ROOT)]
+    sys.path.insert(0, str(ROOT))
     import hypothesis  # heavy: once for all forks
     import pytest  # noqa: F401
 

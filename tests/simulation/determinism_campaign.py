@@ -90,10 +90,9 @@ def outcome_of(result: FleetResult) -> Outcome:
 
 def in_another_process(seed: int, schedule: str, hash_seed: int) -> Outcome:
     """Plays a schedule, given as JSON lines, in a process of its own."""
-    paths = os.pathsep.join(str(ROOT / folder) for folder in ("protos", "."))
     environment = {
         **os.environ,
-        "PYTHONPATH": paths,
+        "PYTHONPATH": str(ROOT),
         "PYTHONHASHSEED": str(hash_seed),
         "OMP_NUM_THREADS": "1",
     }

@@ -369,7 +369,8 @@ SHARD_MUTANTS = (
            "            self._store.discard(file._replace(is_entry=entry is None))\n", ""),
     Mutant("a_replaced_control_stream_goes_on", SESSION,
            '        self._end(DilocoError(Reason.FENCED, "a later control stream is open"))\n', "",
-           also=((f"{SHARDS}.obeying", "            task.cancel()\n", "            pass\n"),)),
+           also=((f"{SHARDS}.control_stream",
+                  "            task.cancel()\n", "            pass\n"),)),
     Mutant("a_learner_applies_ranges_of_two_versions", "synchronizer_server.fragments.fetches",
            "    if result not in results:\n",
            "    if result not in results and history.version(fragment).term:\n"
@@ -498,7 +499,7 @@ def _first_failure(mutant: Mutant) -> str:
 
 def main(names: list[str]) -> int:
     """Prints one line per mutant; returns 1 where one survives."""
-    sys.path[:0] = [str(ROOT / "protos"), str(ROOT)]
+    sys.path.insert(0, str(ROOT))
     import grpc  # noqa: F401  heavy: once for all forks
     import torch  # noqa: F401
 

@@ -10,10 +10,10 @@ import pytest
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale import exact, skipping
-from diloco_fleet.simulation.scale.baselines import BASELINES, all_reduce_s
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.simulate import ScaleOutcome, simulate
+from diloco_fleet.planning import exact, skipping
+from diloco_fleet.planning.baselines import BASELINES, all_reduce_s
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.simulate import ScaleOutcome, simulate
 from learner_client.state import exchange
 from synchronizer_server.node import assembly
 

@@ -9,11 +9,11 @@ import pytest
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.baselines import BASELINES
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.planner import Option, recommend, survey
+from diloco_fleet.planning.simulate import simulate
 from diloco_fleet.replay.script import script_of
-from diloco_fleet.simulation.scale.baselines import BASELINES
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.planner import Option, recommend, survey
-from diloco_fleet.simulation.scale.simulate import simulate
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 from tests.support.messages import mentions

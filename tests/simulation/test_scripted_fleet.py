@@ -318,8 +318,12 @@ def test_two_processes_agree_on_every_bit():
         "schedule = rough_schedule(3, 3, 20, fault_rate=0.3)\n"
         "print(run_fleet(FleetSpec(seed=5, settings=settings), schedule).sha256)\n"
     )
-    paths = os.pathsep.join(str(ROOT / folder) for folder in ("protos", "."))
-    environment = {**os.environ, "PYTHONPATH": paths, "PYTHONHASHSEED": "1", "OMP_NUM_THREADS": "1"}
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "PYTHONHASHSEED": "1",
+        "OMP_NUM_THREADS": "1",
+    }
     done = subprocess.run(
         [sys.executable, "-c", program],
         env=environment, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False,

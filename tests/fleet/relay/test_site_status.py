@@ -2,7 +2,7 @@
 
 import pytest
 
-from synchronizer_server.leader import site_monitor
+from synchronizer_server.leader.sites import monitor
 from synchronizer_server.leader.status import status_message
 from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.relay_kit import SITE, site_fleet
@@ -59,8 +59,8 @@ async def test_status_follows_a_site_through_the_loss_of_its_relays(tmp_path):
     [(("hub", "west-0", "west-1"), "DILOCO_SITE"), (("hub", "east-0", "east-1"), "--advertise")],
 )
 async def test_a_relay_that_serves_no_learner_is_warned_of(tmp_path, monkeypatch, names, remedy):
-    monkeypatch.setattr(site_monitor, "_UNUSED_AFTER_S", 0.0)
-    monkeypatch.setattr(site_monitor, "_UNUSED_AFTER_SYNCS", 1 / NUM_FRAGMENTS)
+    monkeypatch.setattr(monitor, "_UNUSED_AFTER_S", 0.0)
+    monkeypatch.setattr(monitor, "_UNUSED_AFTER_SYNCS", 1 / NUM_FRAGMENTS)
     async with site_fleet(tmp_path, num_relays=0, names=names) as fleet:
         await fleet.rounds(1)
         assert warnings_of(fleet) == [], "a site needs no relay"

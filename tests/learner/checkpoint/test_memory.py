@@ -5,7 +5,7 @@ import torch
 
 from decoupled_diloco import machine
 from decoupled_diloco.machine import MemoryGroup
-from diloco_fleet.simulation.scale.ranks import STATE_COPY_BYTES
+from diloco_fleet.planning.ranks import STATE_COPY_BYTES
 from learner_client import Learner
 from learner_client.checkpoint.memory import CopyNeed, memory_shortage
 from tests.support.learner.learner_kit import descend, make_model, make_settings

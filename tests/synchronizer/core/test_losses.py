@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-from synchronizer_server.core.losses import LossJudge
+from synchronizer_server.core.health.losses import LossJudge
 from tests.support.messages import numbers
 
 H = 24

@@ -8,8 +8,8 @@ import random
 import pytest
 
 from decoupled_diloco.values.openings import Opening
-from synchronizer_server.core.batches import BatchJudge
-from synchronizer_server.core.rates import RateJudge
+from synchronizer_server.core.health.batches import BatchJudge
+from synchronizer_server.core.health.rates import RateJudge
 
 
 def test_equal_openings_on_different_shards_are_reported_once():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from synchronizer_server.core.stalls import StallDetector
+from synchronizer_server.core.health.stalls import StallDetector
 
 
 def stalls_at(detector, step_s, *, since=0):

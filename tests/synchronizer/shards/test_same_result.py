@@ -9,7 +9,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.core.damping import Damper
-from synchronizer_server.leader.peers import PeerMonitor
+from synchronizer_server.leader.health.peers import PeerMonitor
 from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until

@@ -22,10 +22,10 @@ from numpy.typing import ArrayLike
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.decisions import Merging, tally
-from diloco_fleet.simulation.scale.link import MESSAGE, STEP, TIMER, Pipe
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.timeline import Floats, Integers, Timeline, on_grid, source
+from diloco_fleet.planning.decisions import Merging, tally
+from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.timeline import Floats, Integers, Timeline, on_grid, source
 from synchronizer_server.core.pacing import RECENT_STEPS, Pace, fleet_step_s
 from synchronizer_server.core.weights import MAX_TOKENS
 

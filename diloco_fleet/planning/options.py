@@ -12,7 +12,7 @@ import click
 
 from decoupled_diloco.config.loading import CommandT, click_options, load_settings
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import FleetModel
+from diloco_fleet.planning.model import FleetModel
 
 ENV_PREFIX: Final = "DILOCOSIM_"
 """Differs from DILOCO_, so that one shell can configure both a real and a simulated fleet."""

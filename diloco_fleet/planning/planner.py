@@ -10,14 +10,14 @@ from typing import Final
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.availability import Availability, measure_availability
-from diloco_fleet.simulation.scale.exact import usual_recovery_s
-from diloco_fleet.simulation.scale.limits import MOST_STEPS_OF_ONE, check_run
-from diloco_fleet.simulation.scale.model import CODEC_BITS, MOST_OF_LINK, FleetModel
-from diloco_fleet.simulation.scale.ranks import Hosts, RankLoad, size_rank
-from diloco_fleet.simulation.scale.simulate import make_timelines, simulate
-from diloco_fleet.simulation.scale.sizing import with_scavenged
-from diloco_fleet.simulation.scale.timeline import Timeline
+from diloco_fleet.planning.availability import Availability, measure_availability
+from diloco_fleet.planning.exact import usual_recovery_s
+from diloco_fleet.planning.limits import MOST_STEPS_OF_ONE, check_run
+from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
+from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
+from diloco_fleet.planning.simulate import make_timelines, simulate
+from diloco_fleet.planning.sizing import with_scavenged
+from diloco_fleet.planning.timeline import Timeline
 from synchronizer_server.capacity import costs
 
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)

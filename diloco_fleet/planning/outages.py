@@ -12,7 +12,7 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from diloco_fleet.simulation.scale.model import FleetModel
+from diloco_fleet.planning.model import FleetModel
 
 
 def draw_away_s(model: FleetModel, rng: random.Random) -> float:

@@ -16,8 +16,8 @@ from typing import Any, Final, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.outages import Stretch, episodes, stretches
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.outages import Stretch, episodes, stretches
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.signedinteger[Any]]

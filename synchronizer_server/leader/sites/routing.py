@@ -24,7 +24,7 @@ from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
-from synchronizer_server.leader.relay_links import RelayLink
+from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.rpc.limits import counted
 from synchronizer_server.shards.announcing import RangedPush
 from synchronizer_server.shards.description import describe_run

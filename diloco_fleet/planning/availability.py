@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from diloco_fleet.simulation.scale.timeline import Floats, Span, Timeline
+from diloco_fleet.planning.timeline import Floats, Span, Timeline
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

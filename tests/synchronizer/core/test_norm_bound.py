@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from synchronizer_server.core import effects as ef
-from synchronizer_server.core.scale import NormScale
+from synchronizer_server.core.norm_bound import NormScale
 from tests.support.core.script import Script, answers, only, settings
 
 FACTOR = 50.0

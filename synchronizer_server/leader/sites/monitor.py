@@ -7,7 +7,7 @@ from typing import Final
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core.roster import Learner, Roster
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.sites import Site, Sites
+from synchronizer_server.leader.sites.routing import Site, Sites
 
 _UNUSED_AFTER_S: Final = 60.0
 _UNUSED_AFTER_SYNCS: Final = 2

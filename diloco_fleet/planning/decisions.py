@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from diloco_fleet.simulation.scale.timeline import Floats, Integers
+from diloco_fleet.planning.timeline import Floats, Integers
 
 ROUND_COLUMNS: Final = ("published_at", "num_live", "measured_h")
 """Columns of a round. The measured H is -1 for the first merge of a fragment."""

@@ -12,7 +12,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.identity import Role, named_by
 from decoupled_diloco.storage.files import storage_errors, write_file
 from learner_client.config.settings import LearnerSettings
-from learner_client.train.tls_pool import with_certificate
+from learner_client.launcher.tls_pool import with_certificate
 
 _MAX_BYTES: Final = 256
 _RANDOM_BYTES: Final = 4

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.ranks import STATE_COPY_BYTES, RankLoad, passing_ns
-from diloco_fleet.simulation.scale.relays import SiteSizing
-from diloco_fleet.simulation.scale.sizing import Sizing, cores_for
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad, passing_ns
+from diloco_fleet.planning.relays import SiteSizing
+from diloco_fleet.planning.sizing import Sizing, cores_for
 from synchronizer_server.capacity import costs
 
 Values = dict[str, Any]

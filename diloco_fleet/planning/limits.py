@@ -6,7 +6,7 @@ from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.model import FleetModel
+from diloco_fleet.planning.model import FleetModel
 
 MOST_STEPS_OF_ONE: Final = 2e7
 _MOST_STEPS: Final = 1e8

@@ -16,7 +16,7 @@ from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Layout, Role
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.peers import PeerJudge, Push, Verdict
+from synchronizer_server.core.health.peers import PeerJudge, Push, Verdict
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.merge.samples import compare

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
-from diloco_fleet.simulation.kernel import Kernel
-from diloco_fleet.simulation.scale.link import MESSAGE, STEP, TIMER, Pipe
-from diloco_fleet.simulation.scale.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
-from diloco_fleet.simulation.scale.outages import episodes
-from diloco_fleet.simulation.scale.timeline import Span, Timeline, on_grid, source
+from diloco_fleet.planning.kernel import Kernel
+from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
+from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
+from diloco_fleet.planning.outages import episodes
+from diloco_fleet.planning.timeline import Span, Timeline, on_grid, source
 from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
 from learner_client.core.retry import RECOVERY_ATTEMPTS
 from synchronizer_server.core import effects as ef

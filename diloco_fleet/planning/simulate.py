@@ -11,19 +11,19 @@ import numpy as np
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.kernel import Kernel
-from diloco_fleet.simulation.scale.availability import Availability, measure_availability
-from diloco_fleet.simulation.scale.decisions import (
+from diloco_fleet.planning.availability import Availability, measure_availability
+from diloco_fleet.planning.decisions import (
     CONTRIBUTION_COLUMNS,
     ROUND_COLUMNS,
     Merging,
     tally,
 )
-from diloco_fleet.simulation.scale.exact import Hub, SimulatedLearner
-from diloco_fleet.simulation.scale.limits import check_run, check_size
-from diloco_fleet.simulation.scale.model import PARAMETER_BITS, FleetModel
-from diloco_fleet.simulation.scale.skipping import DisturbedError, skip_rounds
-from diloco_fleet.simulation.scale.timeline import Timeline, make_timeline
+from diloco_fleet.planning.exact import Hub, SimulatedLearner
+from diloco_fleet.planning.kernel import Kernel
+from diloco_fleet.planning.limits import check_run, check_size
+from diloco_fleet.planning.model import PARAMETER_BITS, FleetModel
+from diloco_fleet.planning.skipping import DisturbedError, skip_rounds
+from diloco_fleet.planning.timeline import Timeline, make_timeline
 
 if TYPE_CHECKING:
     from synchronizer_server.tape.synthetic import SyntheticTape

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.simulation.scale.sizing import Hub, Resources, Sizing, cores_for
+from diloco_fleet.planning.sizing import Hub, Resources, Sizing, cores_for
 from synchronizer_server.capacity import costs
 
 

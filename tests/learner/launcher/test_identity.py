@@ -11,8 +11,8 @@ import pytest
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.security.identity import Role
 from learner_client.config.settings import LearnerSettings
-from learner_client.train import tls_pool
-from learner_client.train.identity import identified
+from learner_client.launcher import tls_pool
+from learner_client.launcher.identity import identified
 from tests.support.messages import raises
 from tests.support.tls_files import Authority
 

@@ -10,7 +10,7 @@ from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
-from diloco_fleet.simulation.scale.model import MOST_OF_LINK, RATE, SIZE, FleetModel
+from diloco_fleet.planning.model import MOST_OF_LINK, RATE, SIZE, FleetModel
 from synchronizer_server.capacity import costs
 
 

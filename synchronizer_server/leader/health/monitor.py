@@ -13,12 +13,12 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.losses import LossJudge, Spike
+from synchronizer_server.core.health.losses import LossJudge, Spike
+from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
-from synchronizer_server.core.stalls import StallDetector
 from synchronizer_server.leader.dependencies import Dependencies
-from synchronizer_server.leader.mistakes import MistakeMonitor
-from synchronizer_server.leader.peers import PeerMonitor
+from synchronizer_server.leader.health.mistakes import MistakeMonitor
+from synchronizer_server.leader.health.peers import PeerMonitor
 
 _FLEET: Final = "fleet"
 _MAX_NAMED_FAULTS: Final = 3

@@ -15,8 +15,8 @@ from decoupled_diloco.values.endings import (
 )
 from decoupled_diloco.values.openings import Opening
 from synchronizer_server.core import effects as fx
-from synchronizer_server.core.batches import BatchJudge
-from synchronizer_server.core.rates import RateJudge
+from synchronizer_server.core.health.batches import BatchJudge
+from synchronizer_server.core.health.rates import RateJudge
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.stats.run_warnings import RunWarnings

@@ -27,7 +27,7 @@ from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.staging import check_ranges
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.shard_pushes import take_measures
-from synchronizer_server.leader.sites import Batch, RelayedPush, Site
+from synchronizer_server.leader.sites.routing import Batch, RelayedPush, Site
 from synchronizer_server.leader.staging import hold, ranges_at_hub, stage_ranges
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.shards.announcing import RangedPush

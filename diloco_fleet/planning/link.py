@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from diloco_fleet.simulation.scale.model import FleetModel
-from diloco_fleet.simulation.scale.timeline import on_grid
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.timeline import on_grid
 
 TIMER: Final = -1
 MESSAGE: Final = 0

@@ -1,0 +1,1 @@
+"""Pure judges of the learners: their losses, batches, rates and stalls."""

@@ -1,0 +1,1 @@
+"""Feeds the judges of `core.health`, and turns their findings into warnings and quarantines."""
