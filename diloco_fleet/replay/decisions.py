@@ -16,7 +16,7 @@ from synchronizer_server.core.events import Event
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from synchronizer_server.tape.inputs import from_json, to_json
-from synchronizer_server.tape.reader import settings_in
+from synchronizer_server.tape.reader import rules_in, settings_in
 
 _TEXT_FIELDS: Final = {
     "AnswerPush": ("message",),
@@ -80,11 +80,7 @@ def _feed(tape: Iterable[TapeRecord], decided: Decided) -> None:
                 restored=given,
                 now=record.at,
             )
-            core.state.norm_bound_follows = term.norm_bound_follows
-            core.state.recovery_by_progress = term.recovery_by_progress
-            core.state.deadlines_by_progress = term.deadlines_by_progress
-            core.state.spares_slow_links = term.spares_slow_links
-            core.snapshots.needs_learner = not term.snapshots_need_no_learner
+            core.state.rules = rules_in(term)
             decided.num_terms += 1
             continue
         assert core is not None, "input 0 starts it"

@@ -101,13 +101,13 @@ class PushHandler:
             # The staged bytes could belong to either push, so neither is merged.
             message = "another push of the same round is open; send one and wait for its answer"
             # A learner that was pulled twice sends two pushes through no fault of its own.
-            is_excused = pending.is_pulled_again and self.state.deadlines_by_progress
+            is_excused = pending.is_pulled_again and self.state.rules.deadlines_by_progress
             remove = self._take_out if is_excused else self.drop
             remove(round_, key.learner_id, _refused(Reason.MALFORMED, message))
             return False
         if pending.header is None:
             pending.progressed_at = pending.staging_since = self.state.now
-        elif not self.state.deadlines_by_progress:
+        elif not self.state.rules.deadlines_by_progress:
             pending.staged_bytes = 0
         pending.header = event
         self.state.effects.append(StagePush(key))
@@ -159,7 +159,7 @@ class PushHandler:
                 f"{key.fragment}; look at the learner's loss and inner learning rate, or raise "
                 "norm_bound_factor"
             )
-            if self.state.norm_bound_follows:
+            if self.state.rules.norm_bound_follows:
                 # The others may be about to jump too. `review_norms` decides if this is a failure.
                 round_.above_bound.add(key.learner_id)
                 self._take_out(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
@@ -214,7 +214,7 @@ class PushHandler:
 
     def _is_shared(self, round_: Round, learner_id: str) -> bool:
         state = self.state
-        if not state.norm_bound_follows:
+        if not state.rules.norm_bound_follows:
             return False
         voters = {*self._voters(), *round_.accepted}
         return state.scale.is_shared(round_.fragment, learner_id, voters)
@@ -262,7 +262,7 @@ class PushHandler:
         for round_ in self.state.rounds:
             if not round_.is_overdue and all(now < x.late_at for x in round_.pending.values()):
                 continue
-            round_.is_overdue = self.state.deadlines_by_progress
+            round_.is_overdue = self.state.rules.deadlines_by_progress
             has_turn_ended = False
             for learner_id, deadline in deadlines.of_round(round_).items():
                 if now < deadline.at:

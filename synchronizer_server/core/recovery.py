@@ -167,7 +167,7 @@ class RecoveryTracker:
         num_passed = state.committed - recovery.committed
         if refusal is not None:
             self._end(recovery, *refusal)
-        elif not state.recovery_by_progress and num_passed > state.settings.sync_interval:
+        elif not state.rules.recovery_by_progress and num_passed > state.settings.sync_interval:
             self._end(
                 recovery,
                 Reason.RECOVERY_VOID,
@@ -249,7 +249,7 @@ class RecoveryTracker:
         step_s = (donor.step_s if donor is not None else None) or 0.0
         state = self._state
         limit_s = state.pace.push_limit_s(transfer_s) + state.settings.overlap * step_s
-        if not state.recovery_by_progress:
+        if not state.rules.recovery_by_progress:
             return limit_s
         return max(limit_s, min(state.settings.heartbeat_timeout_s, state.settings.push_timeout_s))
 

@@ -176,7 +176,7 @@ class Scheduler:
 
         One that still fetches its state would otherwise cost every round the whole window.
         """
-        return round_.startup or not self.state.spares_slow_links
+        return round_.startup or not self.state.rules.spares_slow_links
 
     def _is_any_absent(self, round_: Round) -> bool:
         # Called after every report. Resuming the search makes a round cost M instead of M^2.
@@ -227,7 +227,7 @@ class Scheduler:
     def _spared(self, round_: Round) -> set[str]:
         """Ids of the learners with slow links, unless the others have kept this round waiting."""
         state = self.state
-        if not (state.links.slow and state.spares_slow_links):
+        if not (state.links.slow and state.rules.spares_slow_links):
             return set()
         at = round_.quorum_at if round_.state is RoundState.GRACE else None
         if (at or state.now) - round_.opened_at > state.pace.push_limit_s(None):

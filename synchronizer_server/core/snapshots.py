@@ -68,8 +68,6 @@ class Snapshots:
         pending: the snapshot in progress.
         cut: S of the newest snapshot that was begun in this term; 0 before the first.
         wanted: True if a snapshot was requested and has not begun yet.
-        needs_learner: True only in the replay of a tape from a version in which a snapshot without
-            a learner checkpoint failed.
     """
 
     def __init__(self, state: CoreState) -> None:
@@ -77,7 +75,6 @@ class Snapshots:
         self.pending: PendingSnapshot | None = None
         self.cut = 0
         self.wanted = False
-        self.needs_learner = False
         self._longest_s: float | None = None
         self._next_due = self._due_after(state.committed)
 
@@ -134,7 +131,7 @@ class Snapshots:
                 pending.left_out[learner_id] = "its data was reclaimed before the snapshot ended"
         if pending.awaited:
             return
-        if self.needs_learner and not pending.recorded:
+        if not pending.recorded and not self._state.rules.snapshots_need_no_learner:
             reasons = "; ".join(f"{k}: {v}" for k, v in sorted(pending.left_out.items()))
             self._end(pending.global_step, f"no learner is in it ({reasons or 'none was live'})")
             return

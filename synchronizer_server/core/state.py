@@ -19,6 +19,7 @@ from synchronizer_server.core.quarantine import Quarantine
 from synchronizer_server.core.records import DrainRecord
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
+from synchronizer_server.core.rules import Rules
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,14 +87,7 @@ class CoreState:
         scale: usual norms of outer gradients.
         quarantine: failure counts and quarantines.
         links: the learners whose links are slow, and their turns.
-        norm_bound_follows: False only in the replay of a tape from a version whose bound on norms
-            did not follow the fleet.
-        recovery_by_progress: False only in the replay of a tape from a version that ended a peer
-            recovery after H global steps.
-        deadlines_by_progress: False only in the replay of a tape from a version in which progress
-            did not extend the deadlines of pushes and of the seed.
-        spares_slow_links: False only in the replay of a tape from a version whose rounds waited for
-            every link, and for learners that were still joining.
+        rules: all are on, except in the replay of an earlier release's tape.
         now: time of the current event, seconds.
         rounds: rounds in flight, oldest first.
         last_opened: t of the newest round.
@@ -132,10 +126,7 @@ class CoreState:
     scale: NormScale
     quarantine: Quarantine
     links: SlowLinks
-    norm_bound_follows: bool = True
-    recovery_by_progress: bool = True
-    deadlines_by_progress: bool = True
-    spares_slow_links: bool = True
+    rules: Rules = field(default_factory=Rules)
     now: float = 0.0
     rounds: list[Round] = field(default_factory=list)
     last_opened: int = 0

@@ -39,13 +39,9 @@ def term_record(state: CoreState) -> TapeRecord:
         settings_json=settings_json(state.settings),
         versions=[version_to(x) for x in state.lineage.vector()],
         quorum=state.quorum,
-        norm_bound_follows=state.norm_bound_follows,
-        recovery_by_progress=state.recovery_by_progress,
-        deadlines_by_progress=state.deadlines_by_progress,
-        spares_slow_links=state.spares_slow_links,
-        snapshots_need_no_learner=True,
         logs_gradients=True,
         warms_up_vocabulary=True,
+        **dataclasses.asdict(state.rules),
     )
     return TapeRecord(at=state.now, term=term)
 

@@ -35,6 +35,7 @@ from learner_client.train.optimizer import UncompiledAdamW
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.codec_choice import CodecChoice
 from synchronizer_server.core.pacing import Pace
+from synchronizer_server.core.rules import Rules
 from synchronizer_server.leader.operators import OperatorHandler
 from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.node.assembly import Resources, assemble
@@ -173,7 +174,9 @@ def round_of(records, step):
 def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
     async def record():
         async with bench_in(tmp_path, is_full=True) as bench:
-            bench.engine.core.state.norm_bound_follows = False  # as before the rule existed
+            bench.engine.core.state.rules = Rules(
+                norm_bound_follows=False
+            )  # as before the rule existed
             await bench.run(24)
             for toy in bench.toys.values():
                 toy.optimizer.register_step_pre_hook(

@@ -7,6 +7,7 @@ import pytest
 from decoupled_diloco.errors import Reason
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.rules import Rules
 from tests.support.core.script import Script, answers, only, pulls, settings
 
 NAMES = ("a", "b", "c")
@@ -161,7 +162,7 @@ def test_two_answers_to_two_pulls_of_one_round_are_no_failure():
 
 def test_tapes_of_earlier_versions_keep_their_fixed_limit():
     s = asked("a")
-    s.core.state.deadlines_by_progress = False
+    s.core.state.rules = Rules(deadlines_by_progress=False)
     s.report("b")
     assert answers(keep(s, trickle, "a", 1.5)) == ["a dropped TOO_LATE"]
 

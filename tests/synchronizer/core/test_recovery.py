@@ -11,6 +11,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.recovery import MAX_DONORS
+from synchronizer_server.core.rules import Rules
 from tests.support.core.script import ACTIONS, Script, only, settings, trace_line
 
 P = 4
@@ -232,7 +233,7 @@ def test_copying_donor_is_kept_until_its_notices_stop() -> None:
 
 def test_rule_of_old_tapes_voids_a_recovery_after_more_than_h_global_steps() -> None:
     bench = Bench("a", "b")
-    bench.core.state.recovery_by_progress = False
+    bench.core.state.rules = Rules(recovery_by_progress=False)
     bench.up("x")
     bench.ask("x")
     step = bench.settings.sync_interval

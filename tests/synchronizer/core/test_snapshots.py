@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.rules import Rules
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
 from tests.support.messages import mentions
@@ -199,7 +200,7 @@ def test_snapshot_without_any_checkpoint_is_kept():
 
 def test_snapshot_without_any_checkpoint_fails_in_the_replay_of_an_old_tape():
     s = fleet()
-    s.core.snapshots.needs_learner = True
+    s.core.state.rules = Rules(snapshots_need_no_learner=False)
     cut = begin(s)
     effects = s.leave("a") + s.leave("b") + s.leave("c")
     (end,) = only(effects, ef.EndSnapshot)

@@ -1,0 +1,30 @@
+"""The rules by which the core decides, as far as releases differ in them.
+
+A leader follows all of them. A tape names those of the leader that wrote it, and its replay turns
+the others off. To change a decision, add a field here and one of the same name to `TapeTerm`, and
+keep the earlier decision behind it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """One switch per rule."""
+
+    norm_bound_follows: bool = True
+    """The bound on norms follows the fleet."""
+
+    recovery_by_progress: bool = True
+    """A peer recovery is late only when it stops making progress, not after H global steps."""
+
+    deadlines_by_progress: bool = True
+    """Progress extends the deadlines of pushes and of the seed."""
+
+    snapshots_need_no_learner: bool = True
+    """A snapshot is valid without any learner checkpoint."""
+
+    spares_slow_links: bool = True
+    """Rounds wait neither for every link, nor for learners that are still joining."""
