@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from benchmarks.harness.polling import until
 from benchmarks.load.processes import Values
 from benchmarks.load.stubs import LATE_ITSELF, Lateness, Plan, Stubs, Tally
 from benchmarks.proofs.load import Measured, problems, quantile
-from tests.support.synchronizer.fake_learner import make_settings, serving, until
+from tests.support.synchronizer.fake_learner import make_settings, serving
 
 GOOD = {
     "participation": 0.9, "measured_h": 24.0, "loop_delay_p99_ms": 20.0,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.admin.status import StatusClient, find_leader
 from diloco_fleet.local.plan import free_ports
@@ -20,7 +21,7 @@ from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
 from tests.compatibility.versions import RELEASES, TODAY
-from tests.support.fleet.view import read_lines, wait_for
+from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.integration
 
@@ -75,7 +76,7 @@ class MixedFleet:
 
     def settle(self, *, standby: bool = True) -> int:
         """Waits for a standby in sync, then for rounds of both learners; returns the leader."""
-        leader = wait_for(lambda: self._find_leader(standby), "a leader", alive=self._exits)
+        leader = wait_for(lambda: self._find_leader(standby), "a leader", ended=self._exits)
         index = self._addresses.index(leader)
         journal = self.files.metrics_of(f"synchronizer-{index}")
         before = len(read_lines(journal))
@@ -85,7 +86,7 @@ class MixedFleet:
             contributors = {name for x in rounds[2:] for name in x["contributors"]}
             return len(rounds) >= NUM_ROUNDS and contributors == LEARNERS
 
-        wait_for(has_merged, "rounds of both learners", alive=self._exits)
+        wait_for(has_merged, "rounds of both learners", ended=self._exits)
         return index
 
     def _find_leader(self, standby: bool) -> str | None:

@@ -11,10 +11,10 @@ import subprocess
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
-from tests.support.chaos.bench import until
 from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, environment, find
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
@@ -116,7 +116,7 @@ def deployment(tmp_path):
     try:
         for index in range(3):
             pods.start(index)
-        until(lambda: all(map(pods.is_ready, range(3))), "all pods are ready")
+        wait_for(lambda: all(map(pods.is_ready, range(3))), "all pods are ready")
         yield pods, has_lease
     finally:
         pods.kill()
@@ -133,12 +133,12 @@ def test_the_lease_survives_the_loss_of_the_primarys_pod_which_returns_as_a_repl
     pods, has_lease = deployment
     assert has_lease(acquire=True)
     pods.kill(0)
-    until(lambda: pods.is_ready(1) and pods.is_ready(2), "a replica is promoted")
-    until(has_lease, "the new primary has the lease")
+    wait_for(lambda: pods.is_ready(1) and pods.is_ready(2), "a replica is promoted")
+    wait_for(has_lease, "the new primary has the lease")
     pods.kill(1, 2)
     pods.start(1)
     pods.start(2)
-    until(has_lease, "restarted pods remember the new primary")
+    wait_for(has_lease, "restarted pods remember the new primary")
     pods.start(0)
-    until(lambda: pods.primary_of(0) and pods.is_ready(0), "the old primary replicates")
+    wait_for(lambda: pods.primary_of(0) and pods.is_ready(0), "the old primary replicates")
     assert pods.primary_of(0) in {"127.0.0.2", "127.0.0.3"}

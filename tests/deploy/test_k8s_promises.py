@@ -15,6 +15,7 @@ import click
 import pytest
 import yaml
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import (
@@ -37,7 +38,6 @@ from learner_client.config.settings import EvaluatorSettings, LearnerSettings
 from synchronizer_server.cli import cli as diloco_synchronizer
 from synchronizer_server.membership import RedisClient
 from synchronizer_server.settings import ServerSettings
-from tests.support.chaos.bench import until
 from tests.support.deploy.manifests import (
     FOLDERS,
     K8S,
@@ -219,7 +219,7 @@ def test_deprecated_owner_becomes_healthy_with_the_settings_of_its_pod() -> None
 
     with subprocess.Popen(command, env=os.environ | variables) as owner:
         try:
-            until(is_healthy, "the owner answers its probe")
+            wait_for(is_healthy, "the owner answers its probe")
         finally:
             owner.terminate()
     assert owner.returncode == EXIT_TERMINATED

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
 
+from benchmarks.harness.polling import wait_for
 from diloco_fleet.admin.operator_client import OperatorClient
 
 
@@ -24,15 +24,8 @@ class Run:
 
     def left(self, learner_id: str = "a"):
         """The learner's status row, after it has left."""
-        until(lambda: self.row(learner_id).state == "left")
+        wait_for(lambda: self.row(learner_id).state == "left")
         return self.row(learner_id)
-
-
-def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    give_up = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < give_up, "it did not come about"
-        time.sleep(0.02)
 
 
 @contextlib.contextmanager
@@ -49,7 +42,7 @@ def pythons(*commands: list) -> None:
     """Runs Pythons side by side, to a good end."""
     with contextlib.ExitStack() as stack:
         processes = [stack.enter_context(python(command)) for command in commands]
-        until(
+        wait_for(
             lambda: None not in (codes := [p.poll() for p in processes]) or any(codes),
             timeout_s=280,
         )

@@ -15,12 +15,13 @@ from safetensors.torch import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
+from benchmarks.harness.polling import wait_for
 from examples.common import SAMPLES, train_step
 from learner_client import Learner, OptimizerState, UsageError, session
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
 from learner_client.sync.state_manager import StateOptions
-from tests.extras.running import assert_same, python, until
+from tests.extras.running import assert_same, python
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
 pytestmark = QUIET
@@ -33,7 +34,7 @@ def fail(_):
 def complete(run, model) -> None:
     """Makes all global steps of a run."""
     with Learner(model, address=run.address, learner_id="a") as learner:
-        until(lambda: learner.step(num_tokens=1) or learner.finished)
+        wait_for(lambda: learner.step(num_tokens=1) or learner.finished)
 
 
 def copy_of(model) -> dict[str, torch.Tensor]:
@@ -51,7 +52,7 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
         _ = diloco.learner
 
     def received(state):
-        until(lambda: run.row().local_step == state.global_step)
+        wait_for(lambda: run.row().local_step == state.global_step)
 
     trainer = hf_trainer(tmp_path, diloco, received, max_steps=4)
     seed = copy_of(trainer.model)
@@ -95,7 +96,7 @@ def test_lightning_counts_accumulated_batches_of_leases_and_resumes(serve, tmp_p
     diloco = lightning.DilocoCallback(address=run.address, learner_id="a", count_tokens=torch.numel)
 
     def received(trainer):
-        until(lambda: run.row().local_step == trainer.global_step)
+        wait_for(lambda: run.row().local_step == trainer.global_step)
 
     module, trainer = Module(diloco), pl_trainer(diloco, received, max_steps=4)
     trainer.fit(module)
@@ -213,11 +214,11 @@ def test_hugging_face_asks_a_peer_where_its_checkpoint_has_the_model_alone(serve
         Learner(model, address=run.address, learner_id="b", inner_state=state) as peer,
         ThreadPoolExecutor(1) as pool,
     ):
-        until(lambda: peer.step(num_tokens=1) or peer.global_step)
+        wait_for(lambda: peer.step(num_tokens=1) or peer.global_step)
         diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
         trainer = hf_trainer(tmp_path, diloco, max_steps=2)
         serving = pool.submit(
-            until, lambda: peer.step(num_tokens=1) or trainer.state.global_step == 2
+            wait_for, lambda: peer.step(num_tokens=1) or trainer.state.global_step == 2
         )
         trainer.train(resume_from_checkpoint=True)
         serving.result()
@@ -325,7 +326,9 @@ def test_sigterm_leaves_the_fleet_and_ends_the_process_as_terminated(library, se
     )
     variables = {"DILOCO_ADDRESS": run.address, "DILOCO_LEARNER_ID": "a"}
     with python(["-c", script], env=os.environ | variables) as process:
-        until(lambda: run.operator.status().global_step or process.poll() is not None, 120)
+        wait_for(
+            lambda: run.operator.status().global_step or process.poll() is not None, timeout_s=120
+        )
         process.terminate()
         assert process.wait(60) in (-signal.SIGTERM, 128 + signal.SIGTERM)
     run.left()

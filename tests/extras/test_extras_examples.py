@@ -13,9 +13,10 @@ import torch
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from benchmarks.harness.polling import wait_for
 from examples.common import BATCH, CONTEXT, ByteModel
 from learner_client.integrations.dcp import load_checkpoint
-from tests.extras.running import assert_same, python, pythons, until
+from tests.extras.running import assert_same, python, pythons
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
@@ -75,7 +76,7 @@ def test_distributed_checkpoints_resume_with_the_same_or_more_ranks(serve, tmp_p
     def attempt(command: list) -> None:
         before = newest()
         with python(command, env=os.environ | {"PYTHONUNBUFFERED": "1"}) as process:
-            until(lambda: newest() != before or process.poll() is not None, timeout_s=200)
+            wait_for(lambda: newest() != before or process.poll() is not None, timeout_s=200)
             assert process.poll() is None
         assert not before or f"resuming from {before}" in capfd.readouterr().out
 
@@ -93,7 +94,7 @@ def test_islands_end_with_the_same_bits_after_a_rank_is_killed(serve, tmp_path, 
         return re.findall(pattern, log.read_text())
 
     with log.open("ab") as file, python([*command, "a", "--fsdp"], stderr=file) as sharded:
-        until(lambda: said(r"rank 1 of 2 trains") or sharded.poll() is not None, timeout_s=100)
+        wait_for(lambda: said(r"rank 1 of 2 trains") or sharded.poll() is not None, timeout_s=100)
         (pid,) = said(r"rank 1 of 2 trains, pid (\d+)")
         os.kill(int(pid), signal.SIGKILL)
         with python([*command, "b"], stderr=file) as replicated:

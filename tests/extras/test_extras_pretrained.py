@@ -11,8 +11,9 @@ import pytest
 import transformers
 from tokenizers.pre_tokenizers import ByteLevel
 
+from benchmarks.harness.polling import wait_for
 from diloco_fleet.run_files import RunFiles
-from tests.extras.running import assert_same, python, pythons, until
+from tests.extras.running import assert_same, python, pythons
 from tests.support.fleet.view import FleetView
 
 SCRIPT = Path(__file__).parents[2] / "examples/distilgpt2/train.py"
@@ -55,7 +56,7 @@ def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path)
     command += ["--num-fragments=6", "--sync-interval=6", "--", sys.executable, SCRIPT]
     command += [f"--model={tiny}", f"--output={output}", f"--learning-rate={PEAK}"]
     with python(command) as launcher:
-        until(lambda: fleet.global_step() >= 16 or launcher.poll() is not None, timeout_s=200)
+        wait_for(lambda: fleet.global_step() >= 16 or launcher.poll() is not None, timeout_s=200)
         fleet.kill("learner-1")
         assert launcher.wait(250) == 0
     assert {x.name: x.restarts for x in fleet.state().processes if x.restarts} == {"learner-1": 1}

@@ -10,10 +10,10 @@ import torch
 import transformers
 from torch.optim import lr_scheduler
 
+from benchmarks.harness.polling import wait_for
 from learner_client import Learner
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
-from tests.extras.running import until
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
 pytestmark = QUIET
@@ -108,7 +108,7 @@ def test_slow_late_and_restarted_learner_has_the_rate_of_the_fleet(serve, tmp_pa
 
         def run_ahead(num_rounds):
             goal = peer.global_step + num_rounds
-            until(lambda: peer.step(num_tokens=1) or peer.global_step >= goal)
+            wait_for(lambda: peer.step(num_tokens=1) or peer.global_step >= goal)
 
         for is_restarted in (False, True):
             run_ahead(10)

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fleet.harness import PATIENCE_S, Fleet, assert_refused, diloco, wait_for
+from benchmarks.harness.polling import wait_for
+from tests.support.fleet.harness import PATIENCE_S, Fleet, assert_refused, diloco
 
 pytestmark = pytest.mark.integration
 

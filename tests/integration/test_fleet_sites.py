@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_TERMINATED, DilocoError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.status import StatusClient, find_leader
@@ -23,7 +24,7 @@ from diloco_fleet.local.standby import write_standby
 from diloco_fleet.report.lineage import count_lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
-from tests.support.fleet.harness import PATIENCE_S, Fleet, run_command, small, wait_for
+from tests.support.fleet.harness import PATIENCE_S, Fleet, run_command, small
 from tests.support.fleet.replaying import assert_replays
 from tests.support.fleet.view import pids_naming
 from tests.support.tls_files import Authority
@@ -118,9 +119,9 @@ def test_island_and_single_process_share_a_relay_through_a_failover_with_tls(tmp
         }
         client = StatusClient(plan.address, authority.security(Role.OPERATOR, "test"))
         stack.callback(client.close)
-        first = wait_for(lambda: leader_with_sums(1), "sums and a standby", alive=failures)
+        first = wait_for(lambda: leader_with_sums(1), "sums and a standby", ended=failures)
         processes[plan.synchronizer_at(first.address)].kill()
-        wait_for(lambda: leader_with_sums(first.term + 1), "the new leader's sums", alive=failures)
+        wait_for(lambda: leader_with_sums(first.term + 1), "the new leader's sums", ended=failures)
         for spec in plan.learners:
             assert processes[spec.name].wait(PATIENCE_S) == 0, spec.log.read_text()
     metrics = read_metrics(files.metrics)

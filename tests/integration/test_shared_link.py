@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.local.plan import free_ports
-from tests.support.fleet.harness import read_lines, wait_for
+from tests.support.fleet.harness import read_lines
 
 pytestmark = pytest.mark.release
 

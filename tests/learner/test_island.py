@@ -9,16 +9,15 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until, wait_for
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters
-from tests.support.fleet.view import wait_for
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
 from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
-from tests.support.synchronizer.fake_learner import until
 
 pytestmark = pytest.mark.integration
 PATIENCE_S = 120

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from learner_client import OptimizerState
 from tests.support.learner import parallel_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import running, settings_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio]

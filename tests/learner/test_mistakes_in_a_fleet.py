@@ -10,11 +10,12 @@ import signal
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from learner_client import Learner
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import make_model, make_settings
 from tests.support.learner.published_kit import synchronizer
-from tests.support.synchronizer.fake_learner import serving, until
+from tests.support.synchronizer.fake_learner import serving
 
 pytestmark = pytest.mark.integration
 

@@ -12,10 +12,10 @@ import sys
 
 import pytest
 
+from benchmarks.harness.polling import until
 from tests.support.learner import ordinary_scripts as scripts
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.ordinary_scripts import NUM_STEPS, ORDERS, Learner, Plain, Recipe
-from tests.support.learner.scripted_synchronizer import until
 from tests.support.synchronizer.fake_learner import serving
 
 pytestmark = pytest.mark.asyncio
@@ -50,7 +50,7 @@ class Launcher:
     async def reported(self, step):
         await until(
             lambda: getattr(self.fleet.engine.core.state.roster.find("a"), "local_step", 0) >= step,
-            100,
+            timeout_s=100,
         )
 
     async def run(self, recipe, stop_at=None, kill_at=None):

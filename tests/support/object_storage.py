@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.plan import free_ports
@@ -26,7 +27,6 @@ from learner_client import (
     load_training_state,
 )
 from synchronizer_server.node.restore import restore_store
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
 
 KEY, SECRET = "test-key", "test-secret"

@@ -11,10 +11,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.local.plan import free_ports
 from examples.common import BATCH, CONTEXT, SAMPLES, ByteModel, synchronizer
-from tests.support.fleet.view import read_lines, wait_for
+from tests.support.fleet.view import read_lines
 from tests.trainers.launched import Launched
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]

@@ -114,7 +114,7 @@ def test_a_missing_image_is_named_once_for_all_tests(start_cluster):
 def test_stopping_the_tests_leaves_nothing_behind(start_cluster):
     cluster = start_cluster("two", nodes=2)
     with start_tests("-k", "draining") as process:
-        wait_for("a drain", lambda: bool(cordoned(cluster)) or process.poll())
+        wait_for(lambda: bool(cordoned(cluster)) or process.poll() is not None, "a drain")
         process.terminate()
         output, _ = process.communicate(timeout=PATIENCE_S)
     assert process.returncode == 130, output

@@ -96,12 +96,12 @@ def prepare(fleet: Fleet) -> None:
 
 def shared_folder(fleet: Fleet) -> Path:
     folder = fleet.cluster.plane.folder
-    return wait_for("the shared volume", lambda: next(folder.glob("volumes/*/shared"), None))
+    return wait_for(lambda: next(folder.glob("volumes/*/shared"), None), "the shared volume")
 
 
 def wait_training(fleet: Fleet, old: set[str]) -> set[str]:
     """Waits until new pods have replaced the old ones and merge. Returns their nodes."""
-    wait_for("both pods have ended", lambda: old.isdisjoint(fleet.ready("learner")))
+    wait_for(lambda: old.isdisjoint(fleet.ready("learner")), "both pods have ended")
     fleet.wait_ready(learner=2)
     fleet.wait_merging(1, since=time.time())
     pods = fleet.pods("learner")
@@ -153,7 +153,7 @@ def test_a_planned_island_trains_returns_and_ends_as_one(start_cluster, tmp_path
         return {x["type"] for x in job["status"].get("conditions", [])}
 
     (shared / "done").touch()
-    wait_for("the Job has ended", lambda: not conditions().isdisjoint({"Failed", "Complete"}))
+    wait_for(lambda: not conditions().isdisjoint({"Failed", "Complete"}), "the Job has ended")
     pods = fleet.pods("learner")
     codes = exit_codes(pods)
     report(f"after rank 0's failed saves, the pods' exit codes were {codes}")

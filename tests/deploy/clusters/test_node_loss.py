@@ -34,9 +34,9 @@ def move_primary(fleet: Fleet, pod: str) -> None:
     if redis(fleet, pod, "role").startswith("master"):
         return
     redis(fleet, pod, "config", "set", "replica-priority", "1")
-    wait_for("Sentinel prefers it", lambda: "priority\n1\n" in sentinel(fleet, pod, "replicas"))
-    wait_for("Sentinel fails over", lambda: sentinel(fleet, pod, "failover").startswith("OK"))
-    wait_for(f"{pod} is the primary", lambda: is_primary(fleet, pod))
+    wait_for(lambda: "priority\n1\n" in sentinel(fleet, pod, "replicas"), "Sentinel prefers it")
+    wait_for(lambda: sentinel(fleet, pod, "failover").startswith("OK"), "Sentinel fails over")
+    wait_for(lambda: is_primary(fleet, pod), f"{pod} is the primary")
     redis(fleet, pod, "config", "set", "replica-priority", "100")
 
 
@@ -45,7 +45,7 @@ def test_losing_the_leader_and_the_redis_primary_pauses_merging_briefly(start_cl
     fleet.install(learners=3, redis={"sentinel": True})
     whole = {"redis": 3, "synchronizer": 2, "learner": 3}
     fleet.wait_ready(**whole)
-    leader, _ = wait_for("a leader", fleet.kubectl.leader)
+    leader, _ = wait_for(fleet.kubectl.leader, "a leader")
     node = fleet.cluster.nodes[fleet.kubectl.node(leader)]
     [primary] = [x for x in fleet.pods("redis") if fleet.kubectl.node(x) == node.name]
     move_primary(fleet, primary)

@@ -52,8 +52,8 @@ def test_one_install_trains_is_scraped_and_exports_to_s3(start_cluster, tmp_path
         report(f"all pods were ready {time.time() - began:.0f} s after helm install")
 
         prometheus = Prometheus(fleet.cluster)
-        wait_for("four targets are up", lambda: prometheus.query("up") == [1] * 4)
-        wait_for("the global step is scraped", lambda: any(prometheus.query("diloco_global_step")))
+        wait_for(lambda: prometheus.query("up") == [1] * 4, "four targets are up")
+        wait_for(lambda: any(prometheus.query("diloco_global_step")), "the global step is scraped")
         learners = 'count by (instance) ({job="learner", __name__=~"diloco_.+"})'
         assert len(prometheus.query(learners)) == 2
 
@@ -66,7 +66,7 @@ def test_one_install_trains_is_scraped_and_exports_to_s3(start_cluster, tmp_path
             pods = fleet.pods("learner") | fleet.pods("evaluator")
             return [pod["status"]["phase"] for pod in pods.values()]
 
-        wait_for("the run has ended", lambda: "Running" not in phases())
+        wait_for(lambda: "Running" not in phases(), "the run has ended")
         assert phases() == ["Succeeded"] * 3
         exported = s3.cat_file("models/first/model.safetensors")
     assert {name: x.shape for name, x in safetensors.numpy.load(exported).items()} == SHAPES
@@ -81,7 +81,7 @@ def test_helm_upgrade_replaces_only_the_learners(start_cluster, report):
     fleet.wait_merging(2, since=0)
     old, began = set(fleet.pods("learner")), time.time()
     fleet.helm("upgrade", "run", "k8s/chart", "--reuse-values", f"--set=image={images.NEXT_TRAIN}")
-    wait_for("the old learners are gone", lambda: old.isdisjoint(fleet.pods("learner")))
+    wait_for(lambda: old.isdisjoint(fleet.pods("learner")), "the old learners are gone")
     fleet.wait_merging(2, since=time.time())
     fleet.wait_ready(learner=2)
     report(f"helm upgrade paused merging for {fleet.longest_pause_s(began):.1f} s")

@@ -95,7 +95,7 @@ def test_helm_upgrades_a_release_after_refusing_without_a_change(start_cluster, 
     def upgrade(change: str) -> None:
         old = set(fleet.pods("learner"))
         fleet.helm("upgrade", "run", "k8s/chart", "--reuse-values", f"--set={change}")
-        wait_for("the old learners are gone", lambda: old.isdisjoint(fleet.pods("learner")))
+        wait_for(lambda: old.isdisjoint(fleet.pods("learner")), "the old learners are gone")
         wait_for_the_synchronizers(fleet)
         fleet.wait_merging(2, since=time.time())
 

@@ -45,7 +45,7 @@ def balancer_of(hub: Fleet, service: str) -> str:
     def look() -> list[dict[str, str]] | None:
         return hub.kubectl.get("service", service)["status"]["loadBalancer"].get("ingress")
 
-    return wait_for(f"a load balancer for {service}", look)[0]["hostname"]
+    return wait_for(look, f"a load balancer for {service}")[0]["hostname"]
 
 
 def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) -> None:
@@ -77,7 +77,7 @@ def test_chaos_scenarios_pass_across_clusters(start_cluster, tmp_path, report):
 
 
 def leader_status(hub: Fleet) -> Object:
-    return wait_for("a leader", hub.kubectl.leader)[1]
+    return wait_for(hub.kubectl.leader, "a leader")[1]
 
 
 def wait_for_sums(hub: Fleet) -> int:
@@ -87,7 +87,7 @@ def wait_for_sums(hub: Fleet) -> int:
         return sum(int(x["num_sums"]) for x in leader_status(hub).get("sites", []))
 
     before = count()
-    wait_for("ten more sums", lambda: count() >= before + 10)
+    wait_for(lambda: count() >= before + 10, "ten more sums")
     return count()
 
 

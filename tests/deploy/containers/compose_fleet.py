@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import shutil
 import subprocess
 import sys
-import time
 import urllib.request
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import yaml
 
+from benchmarks.harness import polling
 from diloco_fleet.local.plan import free_ports
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[3]
 COMPOSE = ROOT / "compose"
@@ -52,14 +51,7 @@ def run(*command: str, check: bool = True, environ: Mapping[str, str] | None = N
     return done.stdout
 
 
-def wait_for(what: str, look: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
-    """Looks again and again until there is something to see."""
-    give_up = time.monotonic() + patience_s
-    while not (seen := look()):
-        if time.monotonic() > give_up:
-            raise AssertionError(f"not within {patience_s:.0f} s: {what}")
-        time.sleep(0.5)
-    return seen
+wait_for = functools.partial(polling.wait_for, timeout_s=PATIENCE_S, poll_s=0.5)
 
 
 class ComposeFleet:
@@ -152,8 +144,8 @@ class ComposeFleet:
 
     def rises(self, steps: int = 5) -> None:
         """Waits for the global step to advance."""
-        before = wait_for("a global step", lambda: max(self.global_step(), 0) or None)
-        wait_for(f"{steps} more global steps", lambda: self.global_step() >= before + steps)
+        before = wait_for(lambda: max(self.global_step(), 0) or None, "a global step")
+        wait_for(lambda: self.global_step() >= before + steps, f"{steps} more global steps")
 
     def global_step(self) -> int:
         """Last committed global step; -1 while there is no leader."""
@@ -180,8 +172,8 @@ class ComposeFleet:
     def wait_whole(self) -> None:
         """Waits until every service is healthy, live, on its networks and in sync."""
         try:
-            wait_for("the fleet is whole", lambda: not self.missing())
-        except AssertionError as error:
+            wait_for(lambda: not self.missing(), "the fleet is whole")
+        except polling.WaitError as error:
             raise AssertionError(f"{error}: {', '.join(self.missing())}") from None
 
     def missing(self) -> list[str]:

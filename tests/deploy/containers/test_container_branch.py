@@ -61,7 +61,7 @@ def test_a_branch_ends_beside_its_parent_and_leaves_its_snapshot_alone(
         )
     branch.compose(*UP)
     learner = branch.container("learner-b")
-    wait_for("the branch's learner ends", lambda: inspect(learner)["State"]["Status"] == "exited")
+    wait_for(lambda: inspect(learner)["State"]["Status"] == "exited", "the branch's learner ends")
     assert inspect(learner)["State"]["ExitCode"] == 0
     events = [json.loads(x) for x in shell(branch, "cat metrics/*.jsonl").splitlines()]
     rounds = sorted(x["global_step"] for x in events if x["kind"] == "round")

@@ -98,7 +98,7 @@ def queueing(rules: str) -> list[str]:
 
 def leads(fleet: ComposeFleet) -> tuple[str, int]:
     """Returns the leader and its term."""
-    return wait_for("a leader", fleet.leader)
+    return wait_for(fleet.leader, "a leader")
 
 
 def found_by(result: dict[str, Any], name: str) -> float:
@@ -176,9 +176,9 @@ def test_an_interrupted_scenario_heals_everything(whole: ComposeFleet, tmp_path:
     try:
         learners = whole.containers("learner")
         frozen = [lambda c=x: inspect(c)["State"]["Paused"] for x in learners]
-        wait_for("a learner is frozen", lambda: any(is_frozen() for is_frozen in frozen))
-        wait_for("a datacenter is cut off", lambda: chaos_networks(whole))
-        wait_for("a link is slow", lambda: disciplines(whole))
+        wait_for(lambda: any(is_frozen() for is_frozen in frozen), "a learner is frozen")
+        wait_for(lambda: chaos_networks(whole), "a datacenter is cut off")
+        wait_for(lambda: disciplines(whole), "a link is slow")
         running.send_signal(signal.SIGINT)
         said, _ = running.communicate(timeout=120)
     finally:

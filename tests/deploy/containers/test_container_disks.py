@@ -37,19 +37,19 @@ def test_a_fleet_changes_over_to_small_disks_one_at_a_time(fleet: ComposeFleet) 
     """As in docs/deploy-compose.md, a synchronizer without a store refills from the other."""
     fleet.wait_whole()
     known = set(fleet.learners("live"))
-    before, (leader, term) = fleet.global_step(), wait_for("a leader", fleet.leader)
+    before, (leader, term) = fleet.global_step(), wait_for(fleet.leader, "a leader")
     follower = {"synchronizer": "standby", "standby": "synchronizer"}[leader]
     up = ("up", "--detach", "--no-build", "--no-deps")
     for service in (follower, leader):
         fleet.compose(*up, service, overlay="small-disks")
         container = fleet.container(service)
-        wait_for(f"{service} is well", lambda c=container: health(c) == "healthy")
-        wait_for("a standby is in sync", fleet.in_sync)
+        wait_for(lambda c=container: health(c) == "healthy", f"{service} is well")
+        wait_for(fleet.in_sync, "a standby is in sync")
         mounted = run("docker", "exec", container, "df", "--output=fstype", SMALL_STORE)
         assert mounted.split()[-1] == "tmpfs"
     fleet.wait_whole()
     assert set(fleet.learners("live")) == known
-    assert wait_for("a leader", fleet.leader)[1] > term
+    assert wait_for(fleet.leader, "a leader")[1] > term
     assert fleet.global_step() > before
 
 

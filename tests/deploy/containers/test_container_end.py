@@ -16,8 +16,8 @@ require_containers()
 
 
 def test_it_stops_without_force_and_goes_on_where_it_was(fleet: ComposeFleet) -> None:
-    before = wait_for("a global step", lambda: max(fleet.global_step(), 0) or None)
-    term = wait_for("a leader", fleet.leader)[1]
+    before = wait_for(lambda: max(fleet.global_step(), 0) or None, "a global step")
+    term = wait_for(fleet.leader, "a leader")[1]
     learners = set(fleet.learners())
     fleet.compose("stop")
     for role in SERVICES:
@@ -27,7 +27,7 @@ def test_it_stops_without_force_and_goes_on_where_it_was(fleet: ComposeFleet) ->
     model = fleet.compose("run", "--rm", "--no-deps", "-T", "generate", "--tokens", "5")
     assert model
     fleet.compose("up", "--detach", "--no-build", "--no-recreate", "--scale", "learner=2")
-    after = wait_for("a leader of a later term", lambda: fleet.leads_after(term))
+    after = wait_for(lambda: fleet.leads_after(term), "a leader of a later term")
     assert after
     assert fleet.global_step() == -1 or fleet.global_step() >= before
     fleet.rises()

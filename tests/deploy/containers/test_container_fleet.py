@@ -50,12 +50,12 @@ def test_every_container_gets_well(fleet: ComposeFleet) -> None:
         containers = fleet.containers(role)
         assert len(containers) == number, role
         for container in containers:
-            wait_for(f"{role} is well", lambda c=container: health(c) == "healthy")
+            wait_for(lambda c=container: health(c) == "healthy", f"{role} is well")
 
 
 @pytest.mark.integration
 def test_it_trains_and_every_learner_has_an_id_of_its_own(fleet: ComposeFleet) -> None:
-    wait_for("three live learners", lambda: len(fleet.learners("live")) == 3)
+    wait_for(lambda: len(fleet.learners("live")) == 3, "three live learners")
     hosts = {x["labels"]["host"] for x in fleet.learners("live").values()}
     assert hosts == {container[:12] for container in fleet.containers("learner")}
     fleet.rises()
@@ -95,43 +95,43 @@ def test_redis_is_reached_by_synchronizers_alone(fleet: ComposeFleet) -> None:
 def test_the_standby_leads_once_the_leader_is_killed_and_the_old_one_comes_back(
     fleet: ComposeFleet,
 ) -> None:
-    wait_for("the standby is in sync", fleet.in_sync)
-    service, term = wait_for("a leader", fleet.leader)
+    wait_for(fleet.in_sync, "the standby is in sync")
+    service, term = wait_for(fleet.leader, "a leader")
     other = {"synchronizer": "standby", "standby": "synchronizer"}[service]
     container = fleet.container(service)
     # The engine does not restart a container that it killed, so the other one must lead.
     run("docker", "kill", container)
 
-    wait_for(f"{other} leads", lambda: fleet.leads_after(term) == other)
+    wait_for(lambda: fleet.leads_after(term) == other, f"{other} leads")
     fleet.rises()
     run("docker", "start", container)
-    wait_for("it is well", lambda: health(container) == "healthy")
-    wait_for("it is in sync again", fleet.in_sync)
+    wait_for(lambda: health(container) == "healthy", "it is well")
+    wait_for(fleet.in_sync, "it is in sync again")
     assert len(fleet.learners()) == 3
 
 
 def test_a_leader_whose_process_is_killed_is_started_again(fleet: ComposeFleet) -> None:
-    wait_for("the standby is in sync", fleet.in_sync)
-    service, term = wait_for("a leader", fleet.leader)
+    wait_for(fleet.in_sync, "the standby is in sync")
+    service, term = wait_for(fleet.leader, "a leader")
     container = fleet.container(service)
     before = inspect(container)["RestartCount"]
     os.kill(inspect(container)["State"]["Pid"], signal.SIGKILL)
-    wait_for("it was started again", lambda: inspect(container)["RestartCount"] > before)
-    wait_for("one of them leads a later term", lambda: fleet.leads_after(term))
+    wait_for(lambda: inspect(container)["RestartCount"] > before, "it was started again")
+    wait_for(lambda: fleet.leads_after(term), "one of them leads a later term")
     fleet.rises()
-    wait_for("it is well", lambda: health(container) == "healthy")
-    wait_for("it is in sync again", fleet.in_sync)
+    wait_for(lambda: health(container) == "healthy", "it is well")
+    wait_for(fleet.in_sync, "it is in sync again")
     assert len(fleet.learners()) == 3
 
 
 def test_a_killed_learner_comes_back_as_the_same_one(fleet: ComposeFleet) -> None:
     container = fleet.containers("learner")[0]
-    wait_for("three live learners", lambda: len(fleet.learners("live")) == 3)
+    wait_for(lambda: len(fleet.learners("live")) == 3, "three live learners")
     known = set(fleet.learners())
     os.kill(inspect(container)["State"]["Pid"], signal.SIGKILL)
-    wait_for("it was started again", lambda: inspect(container)["RestartCount"] >= 1)
+    wait_for(lambda: inspect(container)["RestartCount"] >= 1, "it was started again")
     fleet.rises()
-    wait_for("three live learners", lambda: len(fleet.learners("live")) == 3)
+    wait_for(lambda: len(fleet.learners("live")) == 3, "three live learners")
     assert set(fleet.learners()) == known
 
 
@@ -139,11 +139,11 @@ def test_learners_are_scaled_up_and_a_drained_one_stays_away(fleet: ComposeFleet
     known = set(fleet.learners())
     up = ("up", "--detach", "--no-build", "--no-recreate", "--scale", "learner=3")
     fleet.compose(*up)
-    wait_for("four live learners", lambda: len(fleet.learners("live")) == 4)
+    wait_for(lambda: len(fleet.learners("live")) == 4, "four live learners")
     (fresh,) = set(fleet.learners()) - known
     host = fleet.learners()[fresh]["labels"]["host"]
     fleet.diloco("drain", fresh)
-    wait_for("it has ended", lambda: inspect(host)["State"]["Status"] == "exited")
+    wait_for(lambda: inspect(host)["State"]["Status"] == "exited", "it has ended")
     assert inspect(host)["State"]["ExitCode"] == 0
     assert fresh in fleet.learners("drained")
     fleet.rises()
@@ -165,15 +165,15 @@ def test_the_link_of_a_datacenter_is_slow_until_the_overlay_is_taken_away(
     up = ("up", "--detach", "--no-build", "--no-deps", "--no-recreate")
     fleet.compose(*up, "link", overlay="chaos")
     (link,) = fleet.containers("link")
-    wait_for("the link is slow", lambda: health(link) == "healthy")
+    wait_for(lambda: health(link) == "healthy", "the link is slow")
     attach = ("--network", f"container:{fleet.container('learner-b')}", "--entrypoint", "tc")
     image = inspect(link)["Config"]["Image"]
     show = ("docker", "run", "--rm", *attach, image, "qdisc", "show", "dev", "eth0")
     assert "tbf" in run(*show)
     # A restarted container has a new network namespace, which is not throttled yet.
     os.kill(inspect(fleet.container("learner-b"))["State"]["Pid"], signal.SIGKILL)
-    wait_for("the link was made anew", lambda: inspect(link)["RestartCount"] > 0)
-    wait_for("the link is slow again", lambda: "tbf" in run(*show, check=False))
+    wait_for(lambda: inspect(link)["RestartCount"] > 0, "the link was made anew")
+    wait_for(lambda: "tbf" in run(*show, check=False), "the link is slow again")
     fleet.compose("rm", "--stop", "--force", "link", overlay="chaos")
     assert "tbf" not in run(*show)
     fleet.rises()

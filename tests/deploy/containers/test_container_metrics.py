@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from benchmarks.harness.polling import WaitError
 from tests.deploy.containers.compose_fleet import (
     COMPOSE,
     ComposeFleet,
@@ -73,7 +74,7 @@ def prometheus(fleet: ComposeFleet) -> Iterator[Prometheus]:
     up = ("up", "--detach", "--no-build", "--no-deps", "--no-recreate", "--quiet-pull")
     fleet.compose(*up, "prometheus", overlay="observability")
     [container] = fleet.containers("prometheus")
-    wait_for("Prometheus is well", lambda: health(container) == "healthy")
+    wait_for(lambda: health(container) == "healthy", "Prometheus is well")
     yield Prometheus(fleet.prometheus_port)
     fleet.compose("rm", "--stop", "--force", "prometheus", overlay="observability")
 
@@ -99,7 +100,7 @@ def test_both_synchronizers_and_every_learner_are_scraped(
         health_of = {x["labels"]["instance"]: x["health"] for x in targets}
         return health_of == dict.fromkeys(wanted, "up")
 
-    wait_for(f"{sorted(wanted)} are up", scraped)
+    wait_for(scraped, f"{sorted(wanted)} are up")
 
 
 def test_every_query_of_the_dashboard_is_accepted_and_finds_something(
@@ -119,8 +120,8 @@ def test_every_query_of_the_dashboard_is_accepted_and_finds_something(
         return not missing
 
     try:
-        wait_for("data", all_found, patience_s=90)
-    except AssertionError as error:
+        wait_for(all_found, "data", timeout_s=90)
+    except WaitError as error:
         raise AssertionError(f"{error} of {sorted(missing)}") from None
 
 
@@ -129,8 +130,8 @@ def test_prometheus_metrics_match_the_fleet(fleet: ComposeFleet, prometheus: Pro
         [found] = prometheus.query(expression)
         return float(found["value"][1])
 
-    before = wait_for("a global step", lambda: max(fleet.global_step(), 0) or None)
-    wait_for("it is seen", lambda: value("max(diloco_global_step)") > before)
+    before = wait_for(lambda: max(fleet.global_step(), 0) or None, "a global step")
+    wait_for(lambda: value("max(diloco_global_step)") > before, "it is seen")
     assert value('sum(diloco_learners{state="live"})') == 3
     assert value("sum(diloco_leader)") == 1
     assert value("max(diloco_standbys_in_sync)") == 1
@@ -146,4 +147,4 @@ def test_every_alert_rule_is_evaluated(prometheus: Prometheus) -> None:
         assert not [rule["lastError"] for rule in rules if rule.get("lastError")]
         return all(rule["health"] == "ok" for rule in rules)
 
-    wait_for("every rule is evaluated", evaluated)
+    wait_for(evaluated, "every rule is evaluated")

@@ -35,16 +35,16 @@ class ThreeNodes(ComposeFleet):
         def primary() -> str | None:
             return next((x for x in servers if self.replication(x).count("=online") == 2), None)
 
-        found = wait_for("a primary with two replicas", primary)
-        wait_for("a standby in sync", self.in_sync)
+        found = wait_for(primary, "a primary with two replicas")
+        wait_for(self.in_sync, "a standby in sync")
         self.rises()
         return found
 
     def make_leader(self, service: str) -> None:
-        leader, term = wait_for("a leader", self.leader)
+        leader, term = wait_for(self.leader, "a leader")
         if leader != service:
             self.compose("restart", "--no-deps", leader)
-            assert wait_for("a later term", lambda: self.leads_after(term)) == service
+            assert wait_for(lambda: self.leads_after(term), "a later term") == service
             self.wait_whole()
 
     def pause_after(self, *command: str) -> float:

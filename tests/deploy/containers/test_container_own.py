@@ -41,7 +41,7 @@ SCRAPE = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/met
 
 def wait_for_a_good_end(fleet: ComposeFleet) -> None:
     ending = [*fleet.containers("learner"), fleet.container("evaluator")]
-    wait_for("the run has ended", lambda: all(health(x) == "exited" for x in ending))
+    wait_for(lambda: all(health(x) == "exited" for x in ending), "the run has ended")
     assert {(x["State"]["ExitCode"], x["RestartCount"]) for x in map(inspect, ending)} == {(0, 0)}
 
 
@@ -161,7 +161,7 @@ def test_the_island_of_an_engine_keeps_its_state_and_is_exported(tmp_path, extra
     fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
     fleet.compose("up", "--detach", "--no-build", "--scale=learner=0")
     learner = fleet.container("learner-b")
-    wait_for("a global step", lambda: fleet.global_step() > 0)
+    wait_for(lambda: fleet.global_step() > 0, "a global step")
     fleet.compose("stop", "learner-b")
     assert inspect(learner)["State"]["ExitCode"] == 143
     run("docker", "start", learner)

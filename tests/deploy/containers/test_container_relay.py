@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 
 def site_a(fleet: ComposeFleet) -> dict[str, Any]:
-    sites = wait_for("a status", fleet.status)["status"].get("sites", [])
+    sites = wait_for(fleet.status, "a status")["status"].get("sites", [])
     return next((x for x in sites if x["name"] == "a"), {})
 
 
@@ -25,7 +25,7 @@ def wait_for_sums(fleet: ComposeFleet) -> None:
         return int(site_a(fleet).get("num_sums", 0))
 
     before = count()
-    wait_for("five more sums", lambda: count() >= before + 5)
+    wait_for(lambda: count() >= before + 5, "five more sums")
 
 
 def incarnations(fleet: ComposeFleet) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def test_learners_outlive_their_relay_and_return_to_it(
         before = incarnations(fleet)
 
         fleet.compose("kill", "relay-a")
-        wait_for("the leader misses the relay", lambda: not site_a(fleet).get("relays"))
+        wait_for(lambda: not site_a(fleet).get("relays"), "the leader misses the relay")
         fleet.rises()
 
         fleet.compose("start", "relay-a")

@@ -27,7 +27,7 @@ class ShardedFleet(ComposeFleet):
 
     def shards(self) -> list[dict]:
         """The leader's shards."""
-        return wait_for("a status", self.status)["status"].get("shards", [])
+        return wait_for(self.status, "a status")["status"].get("shards", [])
 
 
 @pytest.fixture(scope="module")
@@ -52,11 +52,11 @@ def test_learners_of_both_datacenters_push_to_the_shards_directly(sharded: Shard
 
 def test_shard_kill_passes(sharded: ShardedFleet, tmp_path: Path) -> None:
     sharded.wait_whole()
-    leader, _ = wait_for("a leader", sharded.leader)
+    leader, _ = wait_for(sharded.leader, "a leader")
     result = sharded.strike("shard-kill", tmp_path / "result", "--short")
     assert result["verdict"] == "passed"
     assert (result["uptime"], result["rounds_lost"], result["restarts"]) == (1.0, 0, 1)
-    assert wait_for("a leader", sharded.leader)[0] != leader
+    assert wait_for(sharded.leader, "a leader")[0] != leader
 
 
 def test_a_snapshot_changes_the_number_of_shards(sharded: ShardedFleet) -> None:
@@ -72,7 +72,7 @@ def test_a_snapshot_changes_the_number_of_shards(sharded: ShardedFleet) -> None:
         )
     for sharded.overlays, num_shards in (("tls", 0), (SHARDS, 2)):
         sharded.compose(*UP, "synchronizer", "standby")
-        wait_for("a standby is in sync", sharded.in_sync)
+        wait_for(sharded.in_sync, "a standby is in sync")
         assert sharded.global_step() >= before
         assert len(sharded.shards()) == num_shards
         sharded.compose(*UP)

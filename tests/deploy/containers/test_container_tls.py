@@ -77,7 +77,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> TlsFleet:
 
 def test_it_trains_and_learner_ids_come_from_certificates(secured: TlsFleet) -> None:
     names = {"learner-a-0", "learner-a-1", "learner-b-0"}
-    wait_for("three live learners", lambda: set(secured.learners("live")) == names)
+    wait_for(lambda: set(secured.learners("live")) == names, "three live learners")
     secured.wait_whole()
     secured.rises()
     secured.diloco("quorum", "set", "1")
@@ -125,20 +125,20 @@ def test_all_certificates_rotate_during_training_without_a_disconnect(secured: T
         *("--learners=learner-a=3", "--learners=learner-b=3"),
     )
     wait_for(
-        "the synchronizer has read its own",
         lambda: (secured.metric(f"diloco_{name}", certificate="own") or 0.0) > before,
+        "the synchronizer has read its own",
     )
     for service in ("learner", "learner-b"):
         wait_for(
-            f"{service} has read its own",
             lambda s=service: (
                 (secured.learner_metric(s, f"diloco_learner_{name}", certificate="own") or 0.0)
                 > before
             ),
+            f"{service} has read its own",
         )
     redis = secured.container("redis")
-    wait_for("Redis was started with its own", lambda: inspect(redis)["RestartCount"] == 1)
-    wait_for("Redis is well", lambda: health(redis) == "healthy")
+    wait_for(lambda: inspect(redis)["RestartCount"] == 1, "Redis was started with its own")
+    wait_for(lambda: health(redis) == "healthy", "Redis is well")
     secured.rises(20)
     after = _totals(secured)
     contributions, live = (after[x] - totals[x] for x in ("contributions", "live"))
@@ -156,7 +156,7 @@ def _ours(fleet: TlsFleet) -> list[str]:
 
 
 def _totals(fleet: TlsFleet) -> dict[str, int]:
-    totals = wait_for("a status", fleet.status)["status"]["totals"]
+    totals = wait_for(fleet.status, "a status")["status"]["totals"]
     return {name: int(totals[name]) for name in ("rounds", "contributions", "live")}
 
 
@@ -180,7 +180,7 @@ def test_a_learner_of_another_authority_is_refused_and_the_fleet_goes_on(
     try:
         refused = "TLS_FAILED.*not an authority in tls_ca"
         command = ("docker", "logs", stranger)
-        wait_for("it is refused", lambda: re.search(refused, _said(*command)))
+        wait_for(lambda: re.search(refused, _said(*command)), "it is refused")
         secured.rises()
         assert set(secured.learners()) == known
     finally:
@@ -202,5 +202,5 @@ def test_faults_are_done_to_it_as_to_any_other(secured: TlsFleet, tmp_path: Path
 def test_more_learners_take_the_certificates_that_are_left(secured: TlsFleet) -> None:
     up = ("up", "--detach", "--no-build", "--no-recreate", "--no-deps", "--scale", "learner=3")
     secured.compose(*up, "learner")
-    wait_for("a fourth learner", lambda: "learner-a-2" in secured.learners("live"))
+    wait_for(lambda: "learner-a-2" in secured.learners("live"), "a fourth learner")
     assert len(secured.learners("live")) == 4

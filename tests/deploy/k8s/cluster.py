@@ -10,18 +10,18 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
+from benchmarks.harness import polling
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import parse_metrics
 from tests.deploy.k8s.trouble import is_away, is_hopeless, not_started
 
 Object = dict[str, Any]
-T = TypeVar("T")
 
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = float(os.environ.get("K8S_PATIENCE", "600"))
@@ -46,14 +46,7 @@ def require_cluster() -> None:
         )
 
 
-def wait_for(what: str, look: Callable[[], T | None], patience_s: float = PATIENCE_S) -> T:
-    """Looks again and again until there is something to see."""
-    give_up = time.monotonic() + patience_s
-    while (seen := look()) is None or seen is False:
-        if time.monotonic() > give_up:
-            raise AssertionError(f"not within {patience_s:.0f} s: {what}")
-        time.sleep(POLL_S)
-    return seen
+wait_for = functools.partial(polling.wait_for, timeout_s=PATIENCE_S, poll_s=POLL_S)
 
 
 class Cluster:
@@ -215,13 +208,14 @@ class Cluster:
 
     def rises(self, steps: int = 5) -> None:
         """Waits for the global step to advance."""
-        before = wait_for("a leader", self.global_step)
+        _, status = wait_for(self.leader, "a leader")
+        before = int(status["global_step"])
 
         def has_risen() -> bool:
             step = self.global_step()
             return step is not None and step >= before + steps
 
-        wait_for(f"{steps} global steps after {before}", has_risen)
+        wait_for(has_risen, f"{steps} global steps after {before}")
 
     def missing(self) -> list[str]:
         """Describes what the fleet still lacks."""
@@ -242,8 +236,8 @@ class Cluster:
     def wait_whole(self) -> None:
         """Waits until every process is ready, live and in sync."""
         try:
-            wait_for("the fleet is whole", lambda: not self.missing())
-        except AssertionError as error:
+            wait_for(lambda: not self.missing(), "the fleet is whole")
+        except polling.WaitError as error:
             found = [*self.missing(), *self.why_not_started()]
             raise AssertionError(f"{error}: {', '.join(found)}") from None
 
@@ -264,8 +258,8 @@ class Cluster:
             return not waiting
 
         try:
-            wait_for("every process has started", has_started)
-        except AssertionError as error:
+            wait_for(has_started, "every process has started", poll_s=POLL_S)
+        except (AssertionError, polling.WaitError) as error:
             raise AssertionError(f"{error}: {'; '.join(self.why_not_started())}") from None
 
     def why_not_started(self) -> list[str]:

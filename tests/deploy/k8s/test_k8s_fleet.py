@@ -41,7 +41,7 @@ def never(what: str, look: Callable[[], bool]) -> Iterator[Callable[[], None]]:
 
 def leader_of(fleet: Cluster) -> tuple[str, int]:
     """The pod that leads, and its term."""
-    pod, said = wait_for("a leader", fleet.leader)
+    pod, said = wait_for(fleet.leader, "a leader")
     return pod, int(said["claim"]["term"])
 
 
@@ -51,7 +51,7 @@ def learner_of(fleet: Cluster, index: str) -> str:
     def found() -> str | None:
         return next((x for x in fleet.ready("learner") if x.split("-")[1] == index), None)
 
-    return wait_for(f"learner {index}", found)
+    return wait_for(found, f"learner {index}")
 
 
 @contextlib.contextmanager
@@ -76,14 +76,14 @@ def uid_of(fleet: Cluster, pod: str) -> str:
 
 
 def test_both_synchronizers_are_ready_and_one_of_them_leads(fleet: Cluster) -> None:
-    wait_for("both are ready", lambda: len(fleet.ready("synchronizer")) == 2)
-    wait_for("a leader", fleet.leader)
+    wait_for(lambda: len(fleet.ready("synchronizer")) == 2, "both are ready")
+    wait_for(fleet.leader, "a leader")
 
     def roles() -> bool:
         said = [fleet.look(pod) for pod in SYNCHRONIZERS]
         return sorted(x["role"] if x else "" for x in said) == ["following", "leading"]
 
-    wait_for("one leads and one follows", roles)
+    wait_for(roles, "one leads and one follows")
 
 
 def test_it_trains_and_learners_are_called_after_datacenter_and_index(
@@ -92,7 +92,7 @@ def test_it_trains_and_learners_are_called_after_datacenter_and_index(
     assert watcher.is_alive()
     fleet.wait_whole()
     fleet.rises()
-    _, said = wait_for("a leader", fleet.leader)
+    _, said = wait_for(fleet.leader, "a leader")
     ids = {x["learner_id"] for x in said["learners"] if x["state"] == "live"}
     assert ids == {f"local-{i}" for i in range(NUM_LEARNERS)}
 
@@ -108,8 +108,8 @@ def test_deleting_learners_and_leaders_loses_nothing(fleet: Cluster, watcher: Wa
             pod, term = leader_of(fleet)
             fleet.delete(pod)
             wait_for(
-                f"a leader after {pod} of term {term}",
                 lambda since=term: (leader_of(fleet)[1] > since) or None,
+                f"a leader after {pod} of term {term}",
             )
         else:
             fleet.delete(learner_of(fleet, index))
@@ -124,7 +124,7 @@ def test_a_budget_lets_one_synchronizer_go_at_a_time(fleet: Cluster, watcher: Wa
     def allowed() -> bool:
         return fleet.get("pdb", "synchronizer")["status"].get("disruptionsAllowed") == 1
 
-    wait_for("the budget allows one", allowed)
+    wait_for(allowed, "the budget allows one")
     pod, term = leader_of(fleet)
     [other] = {*SYNCHRONIZERS} - {pod}
     life = uid_of(fleet, pod)
@@ -133,7 +133,7 @@ def test_a_budget_lets_one_synchronizer_go_at_a_time(fleet: Cluster, watcher: Wa
     refused = fleet.evict(other)
     # If the first pod is back before the second request, evicting the other is allowed.
     assert "disruption budget" in refused or fleet.is_gone(pod, life)
-    wait_for(f"a leader after {pod}", lambda: (leader_of(fleet)[1] > term) or None)
+    wait_for(lambda: (leader_of(fleet)[1] > term) or None, f"a leader after {pod}")
     fleet.rises()
     fleet.wait_whole()
     assert fleet.lost() == set()
@@ -147,7 +147,7 @@ def test_an_evicted_learner_comes_back_and_its_job_counts_no_failure(
     pod = learner_of(fleet, "1")
     fleet.keep(pod)
     assert fleet.evict(pod) == ""
-    wait_for("another pod is learner 1", lambda: learner_of(fleet, "1") != pod)
+    wait_for(lambda: learner_of(fleet, "1") != pod, "another pod is learner 1")
     fleet.wait_whole()
     fleet.rises()
     assert fleet.get("job", "learner")["status"].get("failed", 0) == before
@@ -180,7 +180,7 @@ def test_draining_the_leaders_node_loses_nothing(fleet: Cluster, watcher: Watche
                 look()
                 return is_over()
 
-            wait_for("the drain is over", is_over_now)
+            wait_for(is_over_now, "the drain is over")
         assert any(fleet.is_gone(pod, uid) for pod, uid in lives.items()), f"not evicted: {said()}"
         if not is_redis_here:
             fleet.rises()
@@ -199,7 +199,7 @@ def test_a_rolling_update_stops_nothing(fleet: Cluster, watcher: Watcher) -> Non
             look()
             return all(fleet.is_gone(pod, uid) for pod, uid in lives.items())
 
-        wait_for("both are new", is_new, 2 * PATIENCE_S)
+        wait_for(is_new, "both are new", timeout_s=2 * PATIENCE_S)
     fleet.wait_whole()
     fleet.rises()
     # Jobs cannot change: another one with the same learners takes the place of this one.
@@ -223,8 +223,8 @@ def test_a_drained_learner_stays_away_and_its_job_goes_on(fleet: Cluster) -> Non
     def is_done() -> bool:
         return fleet.get("job", "learner")["status"].get("completedIndexes") == "2"
 
-    wait_for("index 2 is done", is_done)
-    wait_for("the others are ready", lambda: len(fleet.ready("learner")) == NUM_LEARNERS - 1)
+    wait_for(is_done, "index 2 is done")
+    wait_for(lambda: len(fleet.ready("learner")) == NUM_LEARNERS - 1, "the others are ready")
     fleet.rises()
     assert not fleet.get("job", "learner")["status"].get("failedIndexes")
 

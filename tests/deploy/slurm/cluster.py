@@ -8,12 +8,12 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.harness.polling import wait_for
 from tests.support.clusters.host import ROOT, background, run
 
 STATE = Path("/run/slurm")
@@ -21,14 +21,6 @@ JOB_SCRIPT = ROOT / "examples/slurm/island.sbatch"
 HOSTS = {"head": "10.0.0.1", "node0": "10.0.0.2", "node1": "10.0.0.3"}
 NODES = ("node0", "node1")
 ENDED = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT"}
-
-
-def until(condition: Callable[[], object], what: str, patience_s: float = 180) -> None:
-    """Polls a condition."""
-    give_up = time.monotonic() + patience_s
-    while not condition():
-        assert time.monotonic() < give_up, f"waited in vain until {what}"
-        time.sleep(0.3)
 
 
 @dataclass(frozen=True)
@@ -42,7 +34,7 @@ class Job:
 
     def end(self) -> tuple[str, int, int]:
         """Waits for the end, and returns the state, the exit code and the number of restarts."""
-        until(lambda: self["JobState"] in ENDED, f"job {self.id} ends")
+        wait_for(lambda: self["JobState"] in ENDED, f"job {self.id} ends")
         return self["JobState"], int(self["ExitCode"].partition(":")[0]), int(self["Restarts"])
 
 
@@ -77,14 +69,18 @@ def running_cluster() -> Iterator[None]:
         socket = STATE / "munge.socket"
         munged = ("munged", "--foreground", f"--socket={socket}", *files)
         daemons.enter_context(background(STATE / "munge.log", *munged))
-        until(socket.exists, "munged listens")
+        wait_for(socket.exists, "munged listens")
         for host in HOSTS:
             network = ("ip", "netns", "exec", host) if host in NODES else ()
             named = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', host)
             daemon = "slurmd" if host in NODES else "slurmctld"
             daemons.enter_context(background(STATE / f"{host}.log", *network, *named, daemon, "-D"))
         try:
-            until(lambda: run("sinfo", "-hNo", "%t").split() == ["idle"] * 2, "nodes are idle", 30)
+            wait_for(
+                lambda: run("sinfo", "-hNo", "%t").split() == ["idle"] * 2,
+                "nodes are idle",
+                timeout_s=30,
+            )
         finally:
             print_logs(STATE)
         yield

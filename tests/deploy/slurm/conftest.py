@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.slurm.cluster import STATE, print_logs, running_cluster, until
+from benchmarks.harness.polling import wait_for
+from tests.deploy.slurm.cluster import STATE, print_logs, running_cluster
 from tests.support.clusters.host import run
 
 
@@ -27,4 +28,4 @@ def folder(cluster: None, tmp_path: Path) -> Iterator[Path]:
     run("scancel", "--partition=main")
     print_logs(STATE)
     print_logs(tmp_path)
-    until(lambda: not run("squeue", "--noheader"), "all jobs are gone")
+    wait_for(lambda: not run("squeue", "--noheader"), "all jobs are gone")

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.slurm.cluster import JOB_SCRIPT, Job, sbatch, until
+from benchmarks.harness.polling import wait_for
+from tests.deploy.slurm.cluster import JOB_SCRIPT, Job, sbatch
 from tests.support.clusters.host import run
 
 pytestmark = pytest.mark.release
@@ -74,9 +75,9 @@ def test_a_slow_save_finishes_after_sigterm_which_requeues_and_scancel_which_doe
         sleep 600 & wait
     """
     job = Job(submit(folder, launcher, "--gpus-per-node=0", JOB_SCRIPT, "train.py"))
-    until(lambda: len([*folder.glob("started-0-*")]) == 2, "both nodes run")
+    wait_for(lambda: len([*folder.glob("started-0-*")]) == 2, "both nodes run")
     run("scancel", "--signal=TERM", job.id)
-    until(lambda: len([*folder.glob("started-1-*")]) == 2, "both nodes run again")
+    wait_for(lambda: len([*folder.glob("started-1-*")]) == 2, "both nodes run again")
     run("scancel", job.id)
     state, _, restarts = job.end()
     assert (state, restarts) == ("CANCELLED", 1)

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.slurm.cluster import JOB_SCRIPT, NODES, Job, sbatch, until
+from benchmarks.harness.polling import wait_for
+from tests.deploy.slurm.cluster import JOB_SCRIPT, NODES, Job, sbatch
 from tests.support.clusters.host import run
 
 pytestmark = pytest.mark.release
@@ -37,7 +38,7 @@ def wait_for_training(folder: Path, attempt: int) -> None:
         assert not [*folder.glob("islands/*/failures-*")]
         return all(len(states(folder, x, attempt)) > 5 for x in "ab")
 
-    until(both_train, "both islands train")
+    wait_for(both_train, "both islands train")
 
 
 def test_two_islands_keep_their_state_through_a_requeue_and_a_time_limit(folder):
@@ -55,7 +56,7 @@ def test_two_islands_keep_their_state_through_a_requeue_and_a_time_limit(folder)
     # The end is now within the 300 s of --signal. The next attempt needs a longer limit again.
     for job in (a, b):
         run("scontrol", "update", f"JobId={job.id}", "TimeLimit=5")
-    until(lambda: a["Restarts"] == b["Restarts"] == "2", "both islands requeue themselves")
+    wait_for(lambda: a["Restarts"] == b["Restarts"] == "2", "both islands requeue themselves")
     for job in (a, b):
         run("scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
     wait_for_training(folder, 2)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.chaos.scenario import Fault
 from diloco_fleet.chaos.undo import Undo
@@ -22,7 +23,6 @@ from tests.support.chaos.bench import (
     Containers,
     Pods,
     Processes,
-    until,
 )
 
 
@@ -46,23 +46,23 @@ def test_lasting_fault_is_visible_until_healed(bench: Bench, fault: Fault) -> No
         assert bench.hands.refusal(fault)
         return
     bench.inject(0, fault)
-    until(lambda: bool(bench.disturbed()), "it shows")
+    wait_for(lambda: bool(bench.disturbed()), "it shows")
     bench.hands.heal(0)
-    until(lambda: not bench.disturbed(), "it is gone")
+    wait_for(lambda: not bench.disturbed(), "it is gone")
     bench.hands.heal(0)
     assert bench.hands.heal_all() == []
 
 
 def test_kill_terminates_the_target_and_leaves_nothing_to_heal(bench: Bench) -> None:
     bench.inject(0, KILL)
-    until(lambda: bench.renewed("learner-1"), "it is dead")
+    wait_for(lambda: bench.renewed("learner-1"), "it is dead")
     assert bench.hands.heal_all() == []
     assert not bench.disturbed()
 
 
 def test_one_healing_leaves_the_other_faults_alone(bench: Bench) -> None:
     bench.inject(0, FREEZE if isinstance(bench, Pods) else SLOW)
-    until(lambda: bool(bench.disturbed()), "it shows")
+    wait_for(lambda: bool(bench.disturbed()), "it shows")
     first = bench.disturbed()
     bench.inject(1, NO_REDIS)
     bench.inject(2, CUT)
@@ -78,7 +78,7 @@ def test_everything_is_healed_at_once(bench: Bench) -> None:
     for number, fault in enumerate((*slow, CUT, FREEZE, NO_REDIS)):
         bench.inject(number, fault)
     assert bench.hands.heal_all() == []
-    until(lambda: not bench.disturbed(), "all is as before")
+    wait_for(lambda: not bench.disturbed(), "all is as before")
 
 
 def test_healing_tolerates_a_frozen_target_that_died(bench: Bench) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError, Reason, UsageError
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.v1 import admin_pb2
@@ -35,7 +36,6 @@ from tests.support.chaos.bench import (
     NO_REDIS,
     RESTART,
     inject_into_pods,
-    until,
 )
 from tests.support.chaos.bench import CUT as CUT_OFF
 from tests.support.chaos.fake_cluster import PART_OF, FakeCluster, component
@@ -120,7 +120,7 @@ def test_a_fleet_ends_with_its_jobs(fake: FakeCluster, pod_injector: KubernetesI
         fake.end(f"learner-{index}")
     assert not pod_injector.look().ended, "their next pods are still to come"
     fake.objects["Job"]["learner"]["status"]["conditions"] = [{"type": "Failed", "status": "True"}]
-    until(lambda: "no learner runs" in pod_injector.look().ended, "its end is noticed")
+    wait_for(lambda: "no learner runs" in pod_injector.look().ended, "its end is noticed")
 
 
 def test_a_cluster_that_is_away_for_a_moment_ends_nothing(
@@ -392,7 +392,7 @@ def test_signal_reaches_only_processes_of_the_named_program(tmp_path: Path, name
     program.symlink_to(shutil.which("sleep") or "")
     with subprocess.Popen([program, "600"]) as victim, subprocess.Popen(["sleep", "600"]) as other:
         try:
-            until(lambda: comm_of(victim.pid) == own[:15], "it runs")
+            wait_for(lambda: comm_of(victim.pid) == own[:15], "it runs")
             command = ["sh", "-c", SIGNAL, "sh", "KILL"]
             assert subprocess.run([*command, own[:15]], check=False).returncode == 0
             assert victim.wait(60) == -signal.SIGKILL
@@ -413,7 +413,7 @@ def test_signal_reaches_the_command_that_a_program_wraps(tmp_path):
 
         def send(name, states):
             subprocess.run(["sh", "-c", SIGNAL, "sh", name, wrapper.name], check=True)
-            until(lambda: all(state_of(pid) in states for pid in pids), f"all got {name}")
+            wait_for(lambda: all(state_of(pid) in states for pid in pids), f"all got {name}")
 
         try:
             send("STOP", "T")

@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 from kubernetes.config import kube_config
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, UsageError
 from diloco_fleet.chaos.conductor import Begin
 from diloco_fleet.chaos.injector import refuse_impossible
@@ -21,7 +22,7 @@ from diloco_fleet.chaos.kubernetes.policies import CUT
 from diloco_fleet.chaos.scenario_file import load_scenario
 from diloco_fleet.commands import chaos
 from tests.support.chaos.bench import CUT as CUT_OFF
-from tests.support.chaos.bench import DRAIN, FREEZE, KILL, inject_into_pods, until
+from tests.support.chaos.bench import DRAIN, FREEZE, KILL, inject_into_pods
 from tests.support.chaos.fake_cluster import NOWHERE, FakeCluster, cluster_of, serving, write_config
 from tests.support.deploy.chart import render
 from tests.support.messages import mentions
@@ -231,7 +232,7 @@ def test_filters_follow_replaced_pods(both, hub):
     hub.renew(hub.pod("redis-0"))
     new = hub.pod("redis-0")
     hub.executed.clear()
-    until(lambda: both.look() and len(applied(hub)) == 2, "both have new rules")
+    wait_for(lambda: both.look() and len(applied(hub)) == 2, "both have new rules")
     assert address(new) in applied(hub)["synchronizer-1"]["allow"]
     assert len(new["spec"]["ephemeralContainers"]) == 1
 

@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 from kubernetes.config import kube_config
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_USAGE, Reason, UsageError
 from diloco_fleet.chaos.injector import refuse_impossible
 from diloco_fleet.chaos.kubernetes.cluster import Cluster, Object, open_cluster
@@ -36,7 +37,6 @@ from tests.support.chaos.bench import (
     PATIENCE_S,
     SLOW,
     inject_into_pods,
-    until,
 )
 from tests.support.chaos.fake_cluster import NAMESPACE, NOWHERE, FakeCluster, serving, write_config
 from tests.support.messages import mentions
@@ -238,7 +238,7 @@ def test_lost_lease_is_reported(
             fake.objects["Lease"][LEASE] = taken  # again: a renewal may be in flight
             return bool(told)
 
-        until(is_told, "it is told")
+        wait_for(is_told, "it is told")
         fake.objects["Lease"].clear()
     assert told == [f"loss of Lease {LEASE}"]
 
@@ -252,7 +252,7 @@ def test_a_lease_that_was_renewed_without_an_answer_is_still_held(
         lease = copy.deepcopy(fake.objects["Lease"][LEASE])
         lease["metadata"]["resourceVersion"] = "unanswered"
         fake.objects["Lease"][LEASE] = lease
-        until(
+        wait_for(
             lambda: (
                 fake.objects["Lease"][LEASE]["metadata"]["resourceVersion"] != "unanswered"
                 or bool(told)
@@ -279,7 +279,7 @@ def test_a_lease_is_lost_before_it_ends_though_its_renewal_hangs(
 
     monkeypatch.setattr(cluster, "write_lease", hang)
     with lock_namespace(cluster, lost=told.append, echo=quiet):
-        until(lambda: bool(told), "it is told")
+        wait_for(lambda: bool(told), "it is told")
         answers.set()
     assert told == [f"loss of Lease {LEASE}"]
     assert not fake.objects["Lease"]

@@ -9,13 +9,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import Reason
 from diloco_fleet.chaos.docker.links import LinkedContainer, Links, PacketDelay
 from diloco_fleet.chaos.host import Host
@@ -74,13 +75,6 @@ def rules() -> list[str]:
 
 def queues() -> int:
     return len(Path("/proc/thread-self/net/netfilter/nfnetlink_queue").read_text().splitlines())
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < give_up, what
-        time.sleep(0.01)
 
 
 def send(near: socket.socket, far: socket.socket, num_packets: int) -> list[int]:
@@ -243,7 +237,7 @@ sys.stdin.read()
         assert conductor.stdout.readline() == b"begun\n"
         assert rules()
         conductor.kill()
-    until(lambda: not rules() and queues() == 0, "everything is as before")
+    wait_for(lambda: not rules() and queues() == 0, "everything is as before")
     assert bridged.rtt_s(0, 1) < DELAY_S
 
 
@@ -260,7 +254,7 @@ def test_a_holder_that_is_killed_holds_nothing_up_and_is_noticed(
     links.disturb(0, LATE, bridged.containers[0], lambda x: undo.add(0, x))
     assert made[0].process is not None
     made[0].process.send_signal(signal.SIGKILL)
-    until(lambda: queues() == 0, "it is dead")
+    wait_for(lambda: queues() == 0, "it is dead")
     assert bridged.rtt_s(0, 1) < DELAY_S, "the rules let everything through"
     assert rules()
     undo.heal(0)

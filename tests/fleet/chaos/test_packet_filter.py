@@ -11,9 +11,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from diloco_fleet.chaos.host import Host
 from diloco_fleet.chaos.kubernetes.injector import KubernetesInjector
-from tests.support.chaos.bench import CUT, inject_into_pods, until
+from tests.support.chaos.bench import CUT, inject_into_pods
 from tests.support.chaos.bridged import PATIENCE_S, Bridged, network_of
 from tests.support.chaos.fake_cluster import FakeCluster, cluster_of
 
@@ -126,7 +127,7 @@ def test_the_container_leaves_no_rules_behind(bridged, start, end):
     else:
         assert succeeds(start("remove"))
         holder = start("hold", "600")
-        until(lambda: ruleset(bridged), "it has started")
+        wait_for(lambda: ruleset(bridged), "it has started")
         apply(start, local_ports=[50051])
         assert holder.poll() is None
         if end == "remove":

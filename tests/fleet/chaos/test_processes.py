@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.chaos import pidfd
 from diloco_fleet.chaos.conductor import Arm, Begin
@@ -24,17 +25,7 @@ from diloco_fleet.chaos.process.own_fleet import OwnFleet
 from diloco_fleet.chaos.process.point_faults import PointFaults
 from diloco_fleet.chaos.scenario import Fault, FaultKind, Hypothesis, Scenario
 from diloco_fleet.chaos.schedule import draw_schedule
-from tests.support.chaos.bench import (
-    AT,
-    CUT,
-    FREEZE,
-    KILL,
-    PATIENCE_S,
-    SLOW,
-    Processes,
-    is_frozen,
-    until,
-)
+from tests.support.chaos.bench import AT, CUT, FREEZE, KILL, PATIENCE_S, SLOW, Processes, is_frozen
 
 
 def test_a_partition_cuts_no_link_within_a_group(tmp_path: Path) -> None:
@@ -72,12 +63,12 @@ def test_frozen_process_is_resumed_without_the_fleet_file(tmp_path: Path) -> Non
     bench = Processes(tmp_path)
     try:
         bench.inject(0, FREEZE)
-        until(lambda: "learner-1" in bench.disturbed(), "it is frozen")
+        wait_for(lambda: "learner-1" in bench.disturbed(), "it is frozen")
         everybody = bench.pids
         bench.pids = dict  # type: ignore[method-assign, assignment]
         bench.hands.heal(0)
         bench.pids = everybody  # type: ignore[method-assign]
-        until(lambda: not bench.disturbed(), "it goes on")
+        wait_for(lambda: not bench.disturbed(), "it goes on")
     finally:
         bench.close()
 
@@ -95,9 +86,9 @@ def test_frozen_process_resumes_if_the_injector_is_killed(tmp_path: Path) -> Non
     )
     injector = subprocess.Popen([sys.executable, "-c", script, str(victim)])
     try:
-        until(lambda: is_frozen(victim), "it is frozen")
+        wait_for(lambda: is_frozen(victim), "it is frozen")
         injector.kill()
-        until(lambda: not is_frozen(victim), "it goes on")
+        wait_for(lambda: not is_frozen(victim), "it goes on")
     finally:
         injector.kill()
         injector.wait(PATIENCE_S)
@@ -137,11 +128,11 @@ def test_healing_a_fault_point_resumes_only_its_own_process(tmp_path: Path) -> N
             for number in (0, 1):
                 os.kill(bench.popens[f"learner-{number}"].pid, signal.SIGSTOP)
                 file.write(json.dumps({"name": str(number), "process": f"learner-{number}"}) + "\n")
-        until(lambda: bench.disturbed() == {"learner-0", "learner-1"}, "both stopped themselves")
+        wait_for(lambda: bench.disturbed() == {"learner-0", "learner-1"}, "both stopped themselves")
         bench.hands.heal(0)
-        until(lambda: bench.disturbed() == {"learner-1"}, "one goes on")
+        wait_for(lambda: bench.disturbed() == {"learner-1"}, "one goes on")
         assert bench.hands.heal_all() == []
-        until(lambda: not bench.disturbed(), "both do")
+        wait_for(lambda: not bench.disturbed(), "both do")
     finally:
         bench.close()
 

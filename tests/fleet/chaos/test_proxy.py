@@ -9,12 +9,13 @@ import random
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import UsageError
 from diloco_fleet.chaos.network.pipe import BUFFER_BYTES
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
@@ -23,13 +24,6 @@ from diloco_fleet.local.process import ProcessSpec
 
 PATIENCE_S = 60.0
 MOMENT_S = 0.3
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < give_up, what
-        time.sleep(0.005)
 
 
 class Server:
@@ -152,7 +146,7 @@ def test_bytes_arrive_whole_and_in_order_both_ways_at_once(pair: Pair, delay_s: 
         thread.join(PATIENCE_S)
     assert hashlib.sha256(got[far]).digest() == hashlib.sha256(content[near]).digest()
     assert got[near] == content[far]
-    until(lambda: link.state().num_connections == 0, "the connection to be over")
+    wait_for(lambda: link.state().num_connections == 0, "the connection to be over")
     assert (link.state().bytes_up, link.state().bytes_down) == (3_000_000, 70_001)
 
 

@@ -12,6 +12,7 @@ import torch
 from click.testing import CliRunner
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import backend
@@ -31,7 +32,7 @@ from synchronizer_server.service import probe
 from synchronizer_server.service.admin import AdminService
 from tests.support.messages import lines_mention, mentions
 from tests.support.synchronizer import fake_learner
-from tests.support.synchronizer.fake_learner import make_settings, serving, until
+from tests.support.synchronizer.fake_learner import make_settings, serving
 from tests.support.synchronizer.shard_kit import Model, running, training
 from tests.support.tls_files import Authority
 

@@ -17,6 +17,7 @@ import torch
 from click.testing import CliRunner, Result
 from torch import nn
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies
@@ -26,7 +27,6 @@ from synchronizer_server.core.election import TERM_GAP
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store import DiskStore
-from tests.support.fleet.view import wait_for
 from tests.support.messages import mentions
 from tests.support.synchronizer.redis_server import free_port, running_redis
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.segments import move_to_segment, segments_of
 from diloco_fleet.local.journal import FleetJournal
@@ -20,7 +21,7 @@ from diloco_fleet.local.process import Process, RestartPolicy, State
 from diloco_fleet.local.supervisor import Bounds, Supervisor
 from diloco_fleet.run_files import read_fleet
 from learner_client.launcher.attempt import Attempt, AttemptProgress
-from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once, wait_until
+from tests.fleet.local.test_supervisor import SERVES, Fleet, gone, once
 
 
 def record(kind, **values):
@@ -235,7 +236,7 @@ def test_the_tail_of_a_log_ends_before_the_summary_of_torchrun(tmp_path):
 
 
 def worker_of(folder):
-    wait_until((folder / "worker").exists, "the worker starts")
+    wait_for((folder / "worker").exists, "the worker starts")
     return int((folder / "worker").read_text())
 
 
@@ -251,7 +252,7 @@ def test_workers_in_other_sessions_end_with_the_command(fleet, number, by_pid):
         os.kill(process.pid, number)
     else:
         process.stop(number)
-    wait_until(lambda: process.poll(1.0), "the command ends")
+    wait_for(lambda: process.poll(1.0), "the command ends")
     assert gone(worker)
     assert process.exit_code == -number
     assert process.state is (State.WAITING if by_pid else State.STOPPED)
@@ -268,7 +269,7 @@ def test_workers_end_when_the_supervisor_is_killed(tmp_path):
             worker = worker_of(tmp_path)
         finally:
             parent.kill()
-    wait_until(lambda: gone(worker), "the worker dies")
+    wait_for(lambda: gone(worker), "the worker dies")
 
 
 def test_a_log_is_rotated_and_its_last_error_is_still_found(fleet, monkeypatch):
@@ -279,7 +280,7 @@ def test_a_log_is_rotated_and_its_last_error_is_still_found(fleet, monkeypatch):
     )
     process = Process(spec, RestartPolicy(), fleet.files.root)
     process.start(0.0)
-    wait_until(lambda: process.poll(0.0), "the command ends")
+    wait_for(lambda: process.poll(0.0), "the command ends")
     assert process.attempt.last_error() == "ValueError: late"
     [segment] = segments_of(spec.log)
     assert segment.path.read_text().split() == [str(n) for n in range(501, 1001)]

@@ -8,12 +8,12 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import Reason
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import ProcessSpec, Restart, RestartPolicy
@@ -131,13 +131,6 @@ def once(condition: Callable[[], bool]) -> Callable[[], bool]:
         return True
 
     return holds
-
-
-def wait_until(condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < give_up, what
-        time.sleep(0.02)
 
 
 def gone(pid: int) -> bool:
@@ -352,16 +345,14 @@ def test_nothing_outlives_a_supervisor_that_is_killed(tmp_path: Path) -> None:
     parent = subprocess.Popen([sys.executable, "-c", script], start_new_session=True)
     names = ("learner-0", "learner-1", "evaluator", "synchronizer")
     try:
-        wait_until(
-            lambda: all((tmp_path / f"{name}.up").exists() for name in names), "fleet starts"
-        )
+        wait_for(lambda: all((tmp_path / f"{name}.up").exists() for name in names), "fleet starts")
         pids = [entry.pid for entry in read_fleet(tmp_path / "fleet.json").processes]
         assert len(pids) == 4
         assert not any(gone(pid) for pid in pids if pid)
     finally:
         parent.kill()
         parent.wait()
-    wait_until(lambda: all(gone(pid) for pid in pids if pid), "children die with the supervisor")
+    wait_for(lambda: all(gone(pid) for pid in pids if pid), "children die with the supervisor")
 
 
 @pytest.mark.parametrize(

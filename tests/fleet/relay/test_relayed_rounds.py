@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Sum
 from decoupled_diloco.rpc.channel import open_channel
@@ -17,7 +18,7 @@ from diloco_fleet.relay.session import Session
 from learner_client.sync.routes import Routes
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import refusal, until
+from tests.support.synchronizer.fake_learner import refusal
 from tests.support.synchronizer.relay_kit import SITE, site_fleet, site_settings
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, Model
 from tests.support.tls_files import Authority

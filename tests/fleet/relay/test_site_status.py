@@ -2,9 +2,9 @@
 
 import pytest
 
+from benchmarks.harness.polling import until
 from synchronizer_server.leader.sites import monitor
 from synchronizer_server.leader.status import status_message
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.relay_kit import SITE, site_fleet
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS
 from tests.synchronizer.http.test_metrics import Scrape

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco import machine
 from decoupled_diloco.machine import MemoryGroup
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES
@@ -10,7 +11,7 @@ from learner_client import Learner
 from learner_client.checkpoint.memory import CopyNeed, memory_shortage
 from tests.support.learner.learner_kit import descend, make_model, make_settings
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import serving, until
+from tests.support.synchronizer.fake_learner import serving
 
 GIB = 2**30
 NUM_PARAMETERS = sum(x.numel() for x in make_model().parameters())

@@ -8,6 +8,7 @@ import pytest
 import safetensors.torch
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from tests.support.learner.learner_kit import (
@@ -18,7 +19,7 @@ from tests.support.learner.learner_kit import (
     make_settings,
     train,
 )
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 
 @pytest.mark.asyncio

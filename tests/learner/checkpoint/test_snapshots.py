@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -25,7 +26,7 @@ from tests.support.learner.learner_kit import (
     make_settings,
     train,
 )
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 pytestmark = pytest.mark.asyncio
 

@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 from safetensors import safe_open
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.health import cli as health
 from diloco_fleet.local.plan import free_ports
 from learner_client.launcher.attempt import AttemptProgress
 from learner_client.launcher.output import failure_in
 from learner_client.launcher.verdict import judge
-from tests.support.chaos.bench import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
 TRAINED = AttemptProgress(joined=True, num_steps=9)
@@ -110,7 +110,7 @@ def test_the_command_gets_a_pooled_certificate_and_the_stop_signal(start, tmp_pa
         "learner_client", "train", "--pace=2", "--learner-id-file=id",
         command=shlex.join(["sh", "-c", script]), tls_pool="certs/learner/a-*", of_the_script="1",
     )  # fmt: skip
-    until((tmp_path / "variables").exists, "the command has started")
+    wait_for((tmp_path / "variables").exists, "the command has started")
     learner.terminate()
     assert learner.wait(60) == 143, "the run is not complete, so the learner must be replaced"
     assert dict(re.findall(r"(?m)^DILOCO_(\w+)=(.*)", (tmp_path / "variables").read_text())) == {
@@ -134,7 +134,7 @@ def test_a_script_behind_a_shell_saves_before_the_container_ends(start, tmp_path
         "touch started; for i in $(seq 1200); do sleep 0.05; done\n"
     )
     learner = start("learner_client", "train", command="sh -c 'sh train.sh; true'", learner_id="a")
-    until((tmp_path / "started").exists, "the script has started")
+    wait_for((tmp_path / "started").exists, "the script has started")
     learner.terminate()
     assert learner.wait(60) == 143
     assert (tmp_path / "saved").exists()
@@ -167,7 +167,7 @@ def test_the_readme_script_is_ready_serves_metrics_and_is_exported(start, tmp_pa
         ):
             return (tmp_path / "id").read_bytes().strip() in page.read()
 
-    until(is_serving, "the script serves metrics")
+    wait_for(is_serving, "the script serves metrics")
     probe = ["writing", str(tmp_path / "run"), f"--name-file={tmp_path / 'id'}", "--max-age=60"]
     assert health.main(probe, standalone_mode=False) == 0
     assert (learner.wait(120), evaluator.wait(120)) == (0, 0)

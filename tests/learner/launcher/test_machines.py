@@ -12,13 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from benchmarks.harness.polling import wait_for
 from learner_client.config.launcher_link import FROM_ROOT, HELLO, LAUNCHER_VARIABLE, TO_ROOT
 from learner_client.launcher import machines
 from learner_client.launcher.attempt import AttemptProgress
 from learner_client.launcher.machines import Machines
 from learner_client.launcher.output import failure_in
 from learner_client.launcher.verdict import judge
-from tests.support.chaos.bench import until
 
 SO_ATTACH_FILTER = 26
 DROP_EVERY_PACKET = struct.pack("HBBI", 0x06, 0, 0, 0)
@@ -112,7 +112,7 @@ def test_every_machine_learns_that_one_was_killed(island, lost):
     members = list(island())
     assert not any(x.has_seen_failure() for x in members)
     members.pop(lost).kill()
-    until(lambda: all(x.has_seen_failure() for x in members), "all have noticed")
+    wait_for(lambda: all(x.has_seen_failure() for x in members), "all have noticed")
     assert end(members, [0, 0]) == [75, 75]
 
 
@@ -124,7 +124,7 @@ def test_a_machine_that_falls_silent_is_lost_and_a_quiet_one_is_not(island, monk
 
     monkeypatch.setattr(machines, "_SILENCE_S", 1)
     quiet, cut = island(), island(cut_off)
-    until(lambda: all(x.has_seen_failure() for x in cut), "both sides have noticed")
+    wait_for(lambda: all(x.has_seen_failure() for x in cut), "both sides have noticed")
     assert end(quiet, [0, 0, 0]) == [0, 0, 0]
 
 
@@ -142,7 +142,7 @@ def test_ranks_that_a_stop_has_ended_are_missed(island):
     root, _, stopped = island()
     stopped.stopped.set()
     assert stopped.end(143) == 143
-    until(root.has_seen_failure, "rank 0 may be waiting for them")
+    wait_for(root.has_seen_failure, "rank 0 may be waiting for them")
 
 
 def test_a_machine_that_is_stopped_while_it_waits_does_not_succeed(island):

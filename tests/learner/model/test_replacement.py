@@ -5,9 +5,10 @@ import copy
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from learner_client import Learner, ModuleParameters, UsageError
 from tests.support.learner.learner_kit import descend, flat, make_learner, make_model, make_settings
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
 
 

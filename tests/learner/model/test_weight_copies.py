@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch.optim import ASGD, SGD, AdamW, Optimizer
 
+from benchmarks.harness.polling import until
 from learner_client import ModuleParameters, OptimizerState, UsageError
 from tests.support.learner.learner_kit import (
     NAME,
@@ -17,7 +18,7 @@ from tests.support.learner.learner_kit import (
     make_model,
     make_settings,
 )
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 pytestmark = pytest.mark.asyncio
 STEP = 2.0**-12

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Learner, load_published
 from learner_client.model import module_buffers
 from tests.support.learner.published_kit import bits, synchronizer
-from tests.support.synchronizer.fake_learner import until
 
 
 def routed_model() -> nn.Module:

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import State
@@ -18,7 +19,7 @@ from tests.support.learner.learner_kit import (
     make_settings,
     train,
 )
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, digest, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, digest
 
 
 @pytest.mark.asyncio

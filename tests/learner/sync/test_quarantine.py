@@ -7,12 +7,13 @@ import re
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import State
 from learner_client.core.retry import is_fatal
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 
 @pytest.mark.asyncio

@@ -7,6 +7,7 @@ import contextlib
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync import uplink
 from learner_client.sync.uplink import Uplink, Upload
@@ -14,7 +15,6 @@ from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-from tests.support.synchronizer.fake_learner import until
 
 pytestmark = pytest.mark.asyncio
 

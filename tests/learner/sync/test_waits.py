@@ -10,10 +10,10 @@ import grpc.aio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from learner_client import DilocoError, Learner, Reason, wait_for_settings
 from learner_client.transport.tasks import cancel
 from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
-from tests.support.learner.scripted_synchronizer import until
 from tests.support.learner.served_synchronizer import served
 
 
@@ -89,7 +89,7 @@ async def test_a_port_of_something_else_is_named_in_a_warning_with_the_remedy(nu
         Learner(make_model(), address=addresses, learner_id=NAME).__aenter__()
     )
     try:
-        await until(lambda: why in caplog.text, 60)
+        await until(lambda: why in caplog.text, timeout_s=60)
         assert "give the --address" in caplog.text
         with pytest.raises(DilocoError, match=why):
             await asyncio.to_thread(wait_for_settings, addresses, timeout_s=60)

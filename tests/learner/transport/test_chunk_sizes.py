@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import CHUNK_BYTES, MAX_CHUNK_BYTES, Stager
 from decoupled_diloco.rpc.wire import incarnation_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
-from tests.support.synchronizer.fake_learner import make_settings, serving, until
+from tests.support.synchronizer.fake_learner import make_settings, serving
 
 pytestmark = pytest.mark.asyncio
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Strategy, build_layout
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
@@ -21,7 +22,6 @@ from learner_client.model.parameters import ModuleParameters
 from learner_client.sync.observer import Observer
 from learner_client.transport import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
-from tests.support.learner.scripted_synchronizer import until
 from tests.support.learner.served_synchronizer import Served, served
 
 NAME = "learner-0"

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 from torch import nn
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.local.plan import free_ports
 from learner_client import Learner, State
-from tests.support.fleet.view import wait_for
 from tests.support.learner.served_synchronizer import served
 
 pytestmark = [
@@ -54,7 +54,7 @@ def nginx(folder, server, upstream):
     log = folder / "nginx.log"
     with subprocess.Popen(["nginx", "-e", log, "-c", folder / "nginx.conf"]) as process:
         try:
-            wait_for(listens, "nginx", alive=lambda: log.read_text() if process.poll() else "")
+            wait_for(listens, "nginx", ended=lambda: log.read_text() if process.poll() else "")
             yield f"127.0.0.1:{port}"
         finally:
             process.kill()

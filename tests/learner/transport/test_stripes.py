@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec
@@ -35,7 +36,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 
 SIZE = 3_000_001

@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, cast
@@ -49,13 +47,6 @@ GROUPS: dict[str, tuple[tuple[str, ...], ...]] = {
     ),
     FaultKind.REDIS_LOSS: (("redis",),),
 }
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < give_up, what
-        time.sleep(0.005)
 
 
 class Bench(ABC):

@@ -84,7 +84,7 @@ class ControlPlane:
                 f"--kubelet-client-certificate={certificate}", f"--kubelet-client-key={key}",
                 "--kubelet-preferred-address-types=InternalIP",
             )  # fmt: skip
-            wait_for(f"the API server is ready; see {self.folder}", self._is_ready, 90)
+            wait_for(self._is_ready, f"the API server is ready; see {self.folder}", timeout_s=90)
             common = (f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--secure-port=0")
             start("kube-scheduler", *common)
             start(

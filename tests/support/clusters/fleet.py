@@ -58,11 +58,11 @@ class Fleet:
 
     def wait_ready(self, **counts: int) -> None:
         """Waits until each component has so many ready pods."""
-        wait_for(f"ready pods: {counts}", lambda: {x: len(self.ready(x)) for x in counts} == counts)
+        wait_for(lambda: {x: len(self.ready(x)) for x in counts} == counts, f"ready pods: {counts}")
 
     def status(self, synchronizer: str) -> Object:
         """Returns a synchronizer's own status."""
-        return wait_for(f"the status of {synchronizer}", lambda: self.kubectl.look(synchronizer))
+        return wait_for(lambda: self.kubectl.look(synchronizer), f"the status of {synchronizer}")
 
     def metrics(self, *others: Fleet) -> RunMetrics:
         """Returns the journals of all pods that the fleet has ever had here, and in other parts."""
@@ -80,7 +80,7 @@ class Fleet:
             rounds = self.metrics().rounds
             return sum(x.time > since and len(x.contributors) >= num_learners for x in rounds)
 
-        wait_for(f"ten rounds of {num_learners} learners", lambda: count() >= 10)
+        wait_for(lambda: count() >= 10, f"ten rounds of {num_learners} learners")
 
     def longest_pause_s(self, since: float) -> float:
         """Returns the longest time between two rounds that ended after a unix time."""
@@ -96,6 +96,6 @@ class Fleet:
         def has_caught_up() -> bool:
             return any(x.time > newest for x in self.metrics().rounds)
 
-        wait_for("the leader's journal has the rounds that the learners applied", has_caught_up)
+        wait_for(has_caught_up, "the leader's journal has the rounds that the learners applied")
         metrics = self.metrics()
         return lost_rounds(metrics.rounds, leaderships(metrics), steps)

@@ -87,7 +87,7 @@ def unpack() -> None:
         config.write_text('version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n')
         flags = (f"--config={config}", f"--root={STORE}", f"--state={folder}", f"-a={socket}")
         with background(STATE / "import.log", "containerd", *flags) as daemon:
-            wait_for("containerd listens", socket.exists, 60)
+            wait_for(socket.exists, "containerd listens", timeout_s=60)
             script = 'docker save "$@" | ctr --address "$0" --namespace k8s.io images import -'
             run("bash", "-o", "pipefail", "-c", script, socket, *changed)
             daemon.terminate()

@@ -71,9 +71,9 @@ class LocalCluster:
         manifest = dns.substitute(address=self.plane.dns_address, image=images.COREDNS)
         self.kubectl("kube-system").run("apply", "--filename=-", given=manifest)
         wait_for(
-            f"DNS runs on every node; see {self.plane.folder}",
             lambda: sum(map(is_ready, self.plane.items("pods"))) == len(self.nodes),
-            90,
+            f"DNS runs on every node; see {self.plane.folder}",
+            timeout_s=90,
         )
 
     def _provide(self, stop: threading.Event) -> None:

@@ -94,7 +94,7 @@ class Node:
             )
             return found.stdout.strip() or None
 
-        pid = wait_for(f"process 1 of {self.name}", find_init, 30)
+        pid = wait_for(find_init, f"process 1 of {self.name}", timeout_s=30)
         run("ip", "link", "add", self.name, "type", "veth", "peer", "name", "eth0", "netns", pid)
         run("ip", "link", "set", self.name, "up")
         run("ip", "route", "add", self.address, "dev", self.name)

@@ -83,7 +83,7 @@ class Prometheus:
         }
         pod = {"metadata": {"name": "prometheus"}, "spec": spec}
         cluster.plane.request("POST", "/api/v1/namespaces/monitoring/pods", pod)
-        wait_for("Prometheus is ready", lambda: is_ready(kubectl.get("pod", "prometheus")))
+        wait_for(lambda: is_ready(kubectl.get("pod", "prometheus")), "Prometheus is ready")
         self.address = kubectl.get("pod", "prometheus")["status"]["podIP"]
 
     def query(self, expression: str) -> list[float]:

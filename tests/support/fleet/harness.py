@@ -19,14 +19,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.run_files import RunFiles
 from tests.support.fleet.fault_script import FaultScript
-from tests.support.fleet.view import PATIENCE_S, FleetView, Lines, read_lines, wait_for
+from tests.support.fleet.view import PATIENCE_S, FleetView, Lines, read_lines
 
 __all__ = [
     "IN_FLIGHT", "PATIENCE_S", "Fleet", "Lines", "assert_refused", "between", "diloco",
-    "first_after", "read_lines", "run_command", "small", "wait_for",
+    "first_after", "read_lines", "run_command", "small",
 ]  # fmt: skip
 
 IN_FLIGHT = RunSettings().overlap

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from redis import Redis
 from redis.exceptions import ConnectionError as RedisGone
 
+from benchmarks.harness.polling import PATIENCE_S, wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.plain import to_plain
 from diloco_fleet.admin.status import LEADING, StatusClient, find_leader
@@ -22,29 +23,8 @@ from diloco_fleet.run_files import FleetFile, RunFiles, read_fleet
 
 T = TypeVar("T")
 
-PATIENCE_S = 150.0
-"""How long a condition may take to come true; no test asserts that it took less."""
 
 Lines = list[dict[str, Any]]
-
-
-def wait_for(condition: Callable[[], T], what: str, *, alive: Callable[[], str] = lambda: "") -> T:
-    """Polls until the condition is truthy and returns it.
-
-    Args:
-        condition: what is waited for.
-        what: the same in words.
-        alive: explains why the condition can no longer come true; empty while it can.
-    """
-    give_up = time.monotonic() + PATIENCE_S
-    while True:
-        ended = alive()
-        found = condition()
-        if found:
-            return found
-        assert not ended, f"waited for {what}: {ended}"
-        assert time.monotonic() < give_up, f"waited {PATIENCE_S:g} s for {what}"
-        time.sleep(0.05)
 
 
 def read_lines(path: Path) -> Lines:
@@ -80,7 +60,7 @@ class FleetView(ABC):
 
     def wait_until(self, condition: Callable[[], T], what: str) -> T:
         """Waits for a condition; fails at once where the fleet has ended."""
-        return wait_for(condition, what, alive=self.ended)
+        return wait_for(condition, what, ended=self.ended)
 
     # -- looking ----------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import grpc.aio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
@@ -17,7 +18,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from tests.support.fuzz.leader import HONEST, AnyLeader, ProtectedState, TlsFiles
 from tests.support.synchronizer.fake_donor import Recipient
-from tests.support.synchronizer.fake_learner import FakeLearner, layout_of, make_settings, until
+from tests.support.synchronizer.fake_learner import FakeLearner, layout_of, make_settings
 
 STRANGERS = tuple(f"stranger-{i}" for i in range(6))
 """Learners in whose names messages are sent."""

@@ -20,6 +20,7 @@ from typing import Final, cast
 
 import grpc.aio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import Security
@@ -46,7 +47,6 @@ from synchronizer_server.service.switchboard import SwitchedAdmin, SwitchedSynch
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.node_kit import Process
 
 HONEST = ("honest-0", "honest-1", "honest-2")

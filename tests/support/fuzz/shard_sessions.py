@@ -19,6 +19,7 @@ import grpc.aio
 import numpy as np
 from google.protobuf.message import Message
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
@@ -43,7 +44,7 @@ from tests.support.fuzz.batches import Counts, FaultError
 from tests.support.fuzz.calls import HUNG, OK, exchange, path_of, patiently
 from tests.support.fuzz.mutate import Mutator, decoded
 from tests.support.rpcs import RPCS
-from tests.support.synchronizer.fake_learner import chunk_at, until
+from tests.support.synchronizer.fake_learner import chunk_at
 
 SHARD_METHODS: Final = {
     x.name: x for x in RPCS if x.containing_service.name in {"ShardService", "SynchronizerService"}

@@ -16,6 +16,7 @@ from typing import Final
 import grpc.aio
 from google.protobuf.message import Message
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Range, Share
 from decoupled_diloco.rpc.channel import open_channel
@@ -28,7 +29,7 @@ from tests.support.fuzz.batches import BATCHES_PER_WORLD, Counts, FaultError
 from tests.support.fuzz.calls import HUNG, exchange
 from tests.support.fuzz.mutate import Mutator, decoded
 from tests.support.fuzz.shard_sessions import SHARD_METHODS, checkpoint_messages
-from tests.support.synchronizer.fake_learner import ACCEPTED, FakeLearner, chunk_at, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, FakeLearner, chunk_at
 from tests.support.synchronizer.shard_kit import TENSORS, Scripted, scripted, settings_for
 
 NUM_SHARDS: Final = 2

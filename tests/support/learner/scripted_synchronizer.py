@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from dataclasses import dataclass, field
 
 import torch
 
+from benchmarks.harness.polling import until  # noqa: F401
 from decoupled_diloco.codecs import Stager, get_codec, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
@@ -350,11 +350,3 @@ class ScriptedSynchronizer(
             await abort(context, self.refuses[rpc])
         if incarnation is not None and incarnation.term != self.term:
             await abort(context, DilocoError(Reason.STALE_TERM, "join again"))
-
-
-async def until(condition, timeout_s: float = 20.0) -> None:
-    """Lets the loop run until ``condition`` holds."""
-    end = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < end, "the condition did not come true in time"
-        await asyncio.sleep(0.001)

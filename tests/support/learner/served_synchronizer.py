@@ -9,11 +9,12 @@ from collections.abc import Iterator
 
 import grpc.aio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 
 class Served:
@@ -43,7 +44,7 @@ class Served:
         asyncio.run_coroutine_threadsafe(run(), self.loop).result(20)
 
     def wait(self, condition, timeout_s: float = 20.0) -> None:
-        asyncio.run(until(condition, timeout_s))
+        asyncio.run(until(condition, timeout_s=timeout_s))
 
     def away(self) -> None:
         """Stops the server; its port is refused from then on."""

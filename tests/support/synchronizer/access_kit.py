@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Identity, Proof, parse_principal, unauthenticated
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
-from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, until
+from tests.support.synchronizer.fake_learner import FakeLearner, Fleet
 
 
 class CallDetails(NamedTuple):

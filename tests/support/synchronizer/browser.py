@@ -13,6 +13,8 @@ from typing import Any
 
 import aiohttp
 
+from benchmarks.harness.polling import until
+
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 PATIENCE_S = 90.0
 _POLL_S = 0.05
@@ -79,9 +81,7 @@ class Tab:
         """Waits until an expression is true in the page; the page may still be loading."""
         safe = f"(() => {{ try {{ return {expression} }} catch {{}} }})()"
         try:
-            async with asyncio.timeout(PATIENCE_S):
-                while not await self.ask(safe):  # noqa: ASYNC110 - the page sends no event
-                    await asyncio.sleep(_POLL_S)
+            await until(lambda: self.ask(safe), timeout_s=PATIENCE_S, poll_s=_POLL_S)
         except TimeoutError:
             text = await self.ask("document.body.innerText")
             raise AssertionError(f"{expression} never held; {self.problems}; {text}") from None

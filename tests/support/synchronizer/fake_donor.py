@@ -7,17 +7,12 @@ from collections.abc import AsyncIterator
 
 import grpc.aio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from tests.support.synchronizer.fake_learner import (
-    PATIENCE_S,
-    FakeLearner,
-    Fleet,
-    make_settings,
-    until,
-)
+from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, Fleet, make_settings
 
 STATE = bytes(range(256)) * 300
 

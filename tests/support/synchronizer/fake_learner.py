@@ -12,6 +12,7 @@ import grpc.aio
 import numpy as np
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
@@ -71,13 +72,6 @@ def layout_of(settings: RunSettings) -> Layout:
         num_fragments=settings.num_fragments,
         overlap=settings.overlap,
     )
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Polls a condition, and fails the test on timeout."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - any state of the engine, not an event
-            await asyncio.sleep(0.002)
 
 
 async def refusal(call: Awaitable[object]) -> DilocoError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -137,12 +136,6 @@ async def prolong(
         in_sync=in_sync,
         revision=revision,
     )
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(30):
-        while not await condition():  # noqa: ASYNC110 - the other side has no event to wait for
-            await asyncio.sleep(0.005)
 
 
 @dataclass

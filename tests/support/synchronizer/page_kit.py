@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 
+from benchmarks.harness.polling import until
 from synchronizer_server.http.application import Limits
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -19,7 +20,7 @@ from synchronizer_server.http.metrics import Exposition, Metrics, Source, source
 from synchronizer_server.service.admin import AdminService
 from synchronizer_server.service.switchboard import Switchboard
 from synchronizer_server.service.synchronizer import SynchronizerService
-from tests.support.synchronizer.fake_learner import PATIENCE_S, Fleet, serving, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S, Fleet, serving
 from tests.support.synchronizer.node_kit import Process, running_nodes
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from benchmarks.harness.polling import wait_for
 from tests.support.synchronizer.redis_server import (
     RedisServer,
     find_redis_server,
@@ -18,13 +18,6 @@ from tests.support.synchronizer.redis_server import (
 
 SERVICE = "diloco"
 NUM_SLOTS = 16384
-
-
-def wait_until(is_done, what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not is_done():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.02)
 
 
 class RedisLayout(contextlib.ExitStack):
@@ -72,7 +65,7 @@ class RedisLayout(contextlib.ExitStack):
             lists = (sentinel.execute("SENTINEL", x, SERVICE) for x in ("REPLICAS", "SENTINELS"))
             return all(len(listed) == 2 for listed in lists)
 
-        wait_until(lambda: all(map(knows_all, sentinels)), "the Sentinels to meet")
+        wait_for(lambda: all(map(knows_all, sentinels)), "the Sentinels to meet")
         return servers, sentinels
 
     def cluster(self) -> list[RedisServer]:
@@ -82,7 +75,7 @@ class RedisLayout(contextlib.ExitStack):
         nodes[0].execute("CLUSTER", "ADDSLOTS", *range(NUM_SLOTS))
         for node, (other, bus) in itertools.permutations(zip(nodes, buses, strict=True), 2):
             node[0].execute("CLUSTER", "MEET", "127.0.0.1", other.port, bus)
-        wait_until(lambda: all(map(is_cluster_ready, nodes)), "the cluster to form")
+        wait_for(lambda: all(map(is_cluster_ready, nodes)), "the cluster to form")
         nodes[1].execute("CLUSTER", "REPLICATE", nodes[0].execute("CLUSTER", "MYID"))
         wait_for_replicas(nodes[0], 1)
         return nodes
@@ -116,7 +109,7 @@ def wait_for_replicas(primary: RedisServer, number: int) -> None:
         _, _, replicas = primary.execute("ROLE")
         return sum(int(offset) > 0 for *_, offset in replicas) == number
 
-    wait_until(is_streaming, "the replicas")
+    wait_for(is_streaming, "the replicas")
 
 
 def sentinel_url(sentinels: list[RedisServer], login: str = "") -> str:

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 
 import numpy as np
 
+from benchmarks.harness.polling import until
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.relay.process import run_relay
 from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import Lockstep, Model, running, settings_for
 
 SITE = "east"

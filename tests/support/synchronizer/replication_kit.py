@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 import numpy as np
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import chunk_messages, get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
@@ -44,7 +45,7 @@ from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.service.replicate import ReplicationService
 from synchronizer_server.store import MemoryStore, RoundStore
 from synchronizer_server.store.memory import MemoryFiles
-from tests.support.synchronizer.fake_learner import make_settings, until
+from tests.support.synchronizer.fake_learner import make_settings
 
 KEY = b"a key that only synchronizers hold"
 SETTINGS = make_settings(num_fragments=3)

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -28,13 +29,7 @@ from learner_client.transport import GrpcTransport
 from synchronizer_server.node.shard import ShardProcess
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import (
-    ACCEPTED,
-    PATIENCE_S,
-    FakeLearner,
-    make_settings,
-    until,
-)
+from tests.support.synchronizer.fake_learner import ACCEPTED, PATIENCE_S, FakeLearner, make_settings
 
 NUM_FRAGMENTS = 3
 SHAPES = [(3 * SLAB // 500 + 7, 500), (SLAB // 300 + 9, 300), (811, 333), (SLAB + 77,), (5,)]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco import machine
 from decoupled_diloco.errors import EXIT_USAGE, DilocoError
 from decoupled_diloco.layout import TensorSpec, layout_in
@@ -16,7 +17,6 @@ from synchronizer_server.capacity import check
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from tests.support.messages import mentions, numbers
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import running, training
 
 GB = 10**9

@@ -5,10 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import AUTO_CODECS, get_codec
 from synchronizer_server.core.codec_choice import RECENT_PUSHES, CodecChoice, CodecCost
 from synchronizer_server.fragments.auto_codecs import measure_cost
-from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 COSTS = (

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from benchmarks.harness.polling import until
 from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.stats.loop_delay import INTERVAL_S, LoopDelay
-from tests.support.synchronizer.fake_learner import until
 
 pytestmark = pytest.mark.asyncio
 

@@ -10,6 +10,7 @@ from collections import defaultdict
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.telemetry.metrics import Kind, Sheet, counter, gauge
 from decoupled_diloco.v1 import admin_pb2, types_pb2
@@ -22,13 +23,7 @@ from synchronizer_server.membership.memory import MemoryMembership
 from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.stats import metric_table
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import (
-    REFUSED,
-    Fleet,
-    make_settings,
-    serving,
-    until,
-)
+from tests.support.synchronizer.fake_learner import REFUSED, Fleet, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.vectors import vector_for
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.http.metrics import Metrics, source_of
-from tests.support.synchronizer.fake_learner import serving, until
+from tests.support.synchronizer.fake_learner import serving
 from tests.synchronizer.http.test_metrics import Scrape, Values, scraped
 from tests.synchronizer.node.test_new_term import LeaseStoreFixture, UnansweredLease, lease_store
 

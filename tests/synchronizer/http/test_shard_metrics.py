@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from rich.console import Console
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.view.live import Scene, render
 from synchronizer_server.http.metrics import Metrics, Source
 from tests.support.messages import lines_mention, mentions
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, running, training
 from tests.synchronizer.http.test_metrics import Scrape, scraped
 

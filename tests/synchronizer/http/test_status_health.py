@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Source
 from synchronizer_server.membership import RedisClient
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings
 from tests.support.synchronizer.node_kit import running_nodes
 from tests.support.synchronizer.page_kit import shown, shown_process, sources_of, viewing
 

@@ -12,9 +12,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from benchmarks.harness.polling import until
 from synchronizer_server.http.history import History
 from synchronizer_server.service.switchboard import Switchboard
-from tests.support.synchronizer.fake_learner import PATIENCE_S, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.page_kit import Viewer, messages, shown, sources_of, viewing
 
 pytestmark = pytest.mark.asyncio

@@ -9,6 +9,7 @@ import math
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES, BufferReceiver, BufferSet
@@ -19,13 +20,7 @@ from learner_client.model.buffer_payloads import decode_buffers, encode_buffers
 from synchronizer_server.node.restore import restore_snapshot
 from synchronizer_server.store import DiskStore, Manifest, MemoryStore
 from tests.support.synchronizer import store_scenario
-from tests.support.synchronizer.fake_learner import (
-    PATIENCE_S,
-    make_settings,
-    refusal,
-    serving,
-    until,
-)
+from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
 
 

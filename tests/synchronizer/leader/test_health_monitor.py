@@ -9,6 +9,7 @@ import re
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -17,13 +18,7 @@ from synchronizer_server.http.metrics import Metrics, Source
 from synchronizer_server.leader.status import status_message
 from synchronizer_server.stats.run_warnings import MAX_MESSAGE_CHARS, MAX_WARNINGS
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import (
-    PATIENCE_S,
-    FakeLearner,
-    make_settings,
-    serving,
-    until,
-)
+from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, make_settings, serving
 
 pytestmark = pytest.mark.asyncio
 

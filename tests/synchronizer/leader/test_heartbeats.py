@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.values.versions import Incarnation
@@ -16,7 +17,7 @@ from synchronizer_server.membership import (
     MemoryLeaseServer,
     MemoryMembership,
 )
-from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S, make_settings, serving
 from tests.support.synchronizer.lease_stores import InMemoryBackend, claim_of, members_of, take
 from tests.support.synchronizer.lossy_link import LossyLink, Reachability
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 import pytest_asyncio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.membership import LeaseView
 from synchronizer_server.membership.redis_client import MAX_TERM
@@ -18,7 +19,6 @@ from tests.support.synchronizer.lease_stores import (
     lease_store_in,
     prolong,
     take,
-    until,
 )
 from tests.support.synchronizer.redis_server import RedisServer, running_redis
 

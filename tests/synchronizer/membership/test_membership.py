@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 import pytest
 import pytest_asyncio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import Membership, MembershipState, MemoryMembership
@@ -20,7 +21,6 @@ from tests.support.synchronizer.lease_stores import (
     members_of,
     prolong,
     take,
-    until,
 )
 from tests.support.synchronizer.redis_server import RedisServer, running_redis
 

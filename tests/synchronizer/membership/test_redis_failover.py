@@ -8,26 +8,19 @@ import logging
 
 import pytest
 
+from benchmarks.harness.polling import until, wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.security.identity import Role
 from synchronizer_server.membership import RedisFiles
 from synchronizer_server.membership.lease_base import NotReplicatedError
 from tests.support.messages import numbers, raises
-from tests.support.synchronizer.lease_stores import (
-    CALLS,
-    LEASE_CALLS,
-    process_at,
-    prolong,
-    take,
-    until,
-)
+from tests.support.synchronizer.lease_stores import CALLS, LEASE_CALLS, process_at, prolong, take
 from tests.support.synchronizer.redis_layouts import (
     SERVICE,
     RedisLayout,
     frozen,
     is_cluster_ready,
     sentinel_url,
-    wait_until,
 )
 from tests.support.synchronizer.redis_server import free_port
 from tests.support.tls_files import Authority
@@ -265,7 +258,7 @@ async def test_any_node_of_a_cluster_serves_through_a_failover_and_a_migration(l
 
         slot = replica.execute("CLUSTER", "KEYSLOT", process.client.key("term"))
         source, target = (node.execute("CLUSTER", "MYID") for node in (replica, other))
-        wait_until(lambda: _is_primary(other, source), "the takeover to spread")
+        wait_for(lambda: _is_primary(other, source), "the takeover to spread")
         other.execute("CLUSTER", "SETSLOT", slot, "IMPORTING", source)
         replica.execute("CLUSTER", "SETSLOT", slot, "MIGRATING", target)
         keys = replica.execute("CLUSTER", "GETKEYSINSLOT", slot, 100)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.membership import RedisClient
@@ -24,7 +25,6 @@ from tests.support.synchronizer.lease_stores import (
     process_at,
     prolong,
     take,
-    until,
 )
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
 

@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import this_platform
 from decoupled_diloco.layout import layout_in, strategies
@@ -26,7 +27,6 @@ from tests.support.synchronizer.fake_learner import (
     Fleet,
     make_settings,
     serving,
-    until,
 )
 from tests.support.synchronizer.node_kit import Process, running_nodes
 

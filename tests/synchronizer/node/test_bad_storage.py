@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.values.urls import Url
@@ -17,7 +18,6 @@ from synchronizer_server.node.restore import complete_snapshots, restore_store
 from synchronizer_server.store import scrubbing
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.writer import TapeWriter
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.redis_server import running_redis
 from tests.support.synchronizer.shard_kit import Replica, resumed, scripted, settings_for
 

@@ -15,6 +15,7 @@ import grpc.aio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -27,7 +28,6 @@ from tests.support.synchronizer.fake_learner import (
     chunk_at,
     make_settings,
     serving,
-    until,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.vectors import vector_for

@@ -6,12 +6,13 @@ import shutil
 import pytest
 from redis import Redis
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.node.restore import restore_store
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.paths import StorePaths
-from tests.support.synchronizer.fake_learner import KEY, until
+from tests.support.synchronizer.fake_learner import KEY
 from tests.support.synchronizer.redis_server import running_redis
 from tests.support.synchronizer.shard_kit import resumed, running, scripted, settings_for
 

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from benchmarks.harness.polling import until
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.membership.lease_base import LeaseView
-from tests.support.synchronizer.fake_learner import until
 
 KEY = b"a key of sixteen bytes"
 TIMEOUT_S = 0.2

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import MemoryLease
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import make_settings, until
+from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, running_nodes
 from tests.support.synchronizer.replication_kit import Lineage, bits, store_with
 

@@ -19,6 +19,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -47,13 +48,6 @@ PATIENCE_S = 60.0
 FLAGS = ("--num-fragments", "4", "--num-learners", "1", "--no-grace", "--drain-s", "0.2")
 
 
-def poll(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, "waited in vain"
-        time.sleep(0.01)
-
-
 class Process:
     """A synchronizer started with the command line."""
 
@@ -74,7 +68,7 @@ class Process:
     @property
     def port(self) -> int:
         pattern = r"serving run \S+ on port (\d+)"
-        poll(lambda: re.search(pattern, self.text) or self.process.poll() is not None)
+        wait_for(lambda: re.search(pattern, self.text) or self.process.poll() is not None)
         found = re.search(pattern, self.text)
         assert found is not None, self.text
         return int(found[1])
@@ -186,7 +180,7 @@ def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process
         status = admin_pb2_grpc.AdminServiceStub(channel).GetStatus(
             admin_pb2.GetStatusRequest(), wait_for_ready=True
         )
-    poll(lambda: "status page at" in process.text)
+    wait_for(lambda: "status page at" in process.text)
     (url,) = re.findall(r"status page at (\S+)", process.text)
     with urllib.request.urlopen(f"{url}status.json") as answer:
         facts = json.load(answer)
@@ -211,7 +205,7 @@ def test_a_standby_names_an_unreachable_redis_without_its_password(
         where = f"127.0.0.1:{closed.getsockname()[1]}"
         redis = f"redis://user:s3cret@{where}"
         process = start("--redis", redis, "--peers", where, "--key-file", str(key))
-        poll(lambda: f"Redis at {where} does not answer" in process.text)
+        wait_for(lambda: f"Redis at {where} does not answer" in process.text)
     assert "s3cret" not in process.text
 
 
@@ -324,7 +318,7 @@ class Trainer:
                 break
             steps.append(local_step)
         done.append(True)
-        poll(lambda: self.status().global_step == message.pull.global_step)
+        wait_for(lambda: self.status().global_step == message.pull.global_step)
         call.cancel()
 
     def status(self) -> admin_pb2.GetStatusResponse:
@@ -367,7 +361,7 @@ def test_a_killed_run_resumes_completes_and_detects_damage(
         assert (trainer.joined.incarnation.term, trainer.joined.incarnation.number) == (2, 2)
         assert not trainer.joined.seed
         trainer.train(2)
-        poll(lambda: trainer.status().state == "complete")
+        wait_for(lambda: trainer.status().state == "complete")
         second.terminate()
         assert second.exit_code() == 0
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 import pytest
 import pytest_asyncio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -19,7 +20,6 @@ from synchronizer_server.membership import MemoryLease
 from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, Process, running_nodes
 from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
 

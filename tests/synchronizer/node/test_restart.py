@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import version_to
 from synchronizer_server.core import events as ev
@@ -27,7 +28,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 

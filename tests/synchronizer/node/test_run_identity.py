@@ -8,6 +8,7 @@ import threading
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import UID_KEY, uid_at
@@ -21,13 +22,7 @@ from synchronizer_server.store import DiskStore, MemoryStore
 from tests.support.learner.published_kit import StoredRun, tied_model
 from tests.support.messages import mentions
 from tests.support.object_storage import begin_snapshot, end_snapshot
-from tests.support.synchronizer.fake_learner import (
-    PATIENCE_S,
-    FakeLearner,
-    refusal,
-    serving,
-    until,
-)
+from tests.support.synchronizer.fake_learner import PATIENCE_S, FakeLearner, refusal, serving
 from tests.support.synchronizer.shard_kit import running, settings_for, training
 from tests.support.synchronizer.store_scenario import DESCRIPTION, RUN, begin, rounds
 

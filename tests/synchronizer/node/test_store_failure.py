@@ -7,12 +7,13 @@ import threading
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import make_settings, serving, until
+from tests.support.synchronizer.fake_learner import make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 pytestmark = pytest.mark.asyncio

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import chunk_messages
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.v1 import buffers_pb2, synchronizer_pb2_grpc
@@ -21,7 +22,6 @@ from tests.support.synchronizer.fake_learner import (
     FakeLearner,
     layout_of,
     make_settings,
-    until,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 

@@ -10,6 +10,7 @@ import weakref
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import GatedAdam, OuterStep
 from decoupled_diloco.rpc.wire import held_to
@@ -23,7 +24,6 @@ from synchronizer_server.replication.progress import ProgressReporter
 from synchronizer_server.replication.shipping import Shipper
 from synchronizer_server.replication.staging import RecordStager
 from synchronizer_server.store.memory import MemoryFiles, MemoryStore
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.inline_runner import InlineRunner
 from tests.support.synchronizer.replication_kit import (
     LAYOUT,

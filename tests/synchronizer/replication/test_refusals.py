@@ -7,6 +7,7 @@ import dataclasses
 import grpc.aio
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.rpc.claims import Claim, claim_from
@@ -16,7 +17,7 @@ from synchronizer_server.replication.leader import MAX_STANDBYS
 from synchronizer_server.replication.messages import run_message
 from synchronizer_server.store import MemoryStore
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import make_settings, until
+from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     KEY,

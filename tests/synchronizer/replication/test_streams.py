@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.replication.outbox import MAX_RECORDS
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     SETTINGS,

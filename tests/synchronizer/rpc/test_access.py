@@ -21,6 +21,7 @@ from grpc_health.v1 import health_pb2
 from torch import nn
 
 import decoupled_diloco.v1
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import EXIT_INCOMPATIBLE, DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import add_port, error_from_rpc, open_channel
@@ -43,7 +44,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 
 ROLES = [f"{role}/x" for role in Role]

@@ -12,6 +12,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import add_port, error_from_rpc
 from decoupled_diloco.security.identity import Identity, Proof, Role
@@ -28,7 +29,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.vectors import vector_for
 from tests.support.tls_files import Authority

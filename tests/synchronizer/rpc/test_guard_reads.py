@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc.guard import Guard
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.guarded_kit import guarded
 
 

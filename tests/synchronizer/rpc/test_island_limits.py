@@ -6,6 +6,7 @@ import contextlib
 import grpc
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
@@ -16,7 +17,7 @@ from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.rpc.access import HEAVY
 from synchronizer_server.rpc.limits import BURST_S, STREAMS_PER_RANK
 from synchronizer_server.settings import ServerSettings
-from tests.support.synchronizer.fake_learner import refusal, until
+from tests.support.synchronizer.fake_learner import refusal
 from tests.support.synchronizer.guarded_kit import guarded
 from tests.support.synchronizer.relay_kit import site_fleet
 from tests.support.synchronizer.shard_kit import running

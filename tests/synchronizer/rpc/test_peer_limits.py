@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.security.identity import Role
@@ -45,7 +46,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.guarded_kit import Servicer, guarded
 

@@ -9,12 +9,13 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import error_from_rpc, open_channel
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.rpc import limits
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, leading
 
 pytestmark = pytest.mark.asyncio

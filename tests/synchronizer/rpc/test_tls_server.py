@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import redis as redis_client
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.health import check_serving
 from decoupled_diloco.rpc.channel import add_port
@@ -28,7 +29,7 @@ from synchronizer_server.settings import ServerSettings
 from tests.support.synchronizer import replication_kit as kit
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
 from tests.support.tls_files import Authority, lock_key, passwords_given
-from tests.synchronizer.node.test_process import Process, poll
+from tests.synchronizer.node.test_process import Process
 
 
 def flags_of(security: Security, ca: Path) -> tuple[str, ...]:
@@ -57,7 +58,7 @@ def assert_refused(ask: Callable[[], object], words: str) -> None:
             ask()
         return caught.value.reason is Reason.TLS_FAILED and words in caught.value.message
 
-    poll(is_reported)
+    wait_for(is_reported)
 
 
 @pytest.mark.integration
@@ -71,7 +72,7 @@ def test_tls_server_answers_only_callers_with_a_certificate(
         "--health-address", health, "--http-address", "127.0.0.1:0",
     )  # fmt: skip
     address = f"127.0.0.1:{process.port}"
-    poll(lambda: "status page at" in process.text)
+    wait_for(lambda: "status page at" in process.text)
     with closing(StatusClient(address, authority.security(Role.VIEWER, "ada"))) as client:
         assert client.status().role == "leading"
     with OperatorClient(address, authority.security(Role.OPERATOR, "ada")) as operator:

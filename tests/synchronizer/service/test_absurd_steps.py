@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
@@ -16,7 +17,7 @@ from synchronizer_server.core.roster import MOST_STEPS_AHEAD
 from synchronizer_server.core.state import Restored
 from synchronizer_server.store import DiskStore
 from tests.support.core.script import Script, settings
-from tests.support.synchronizer.fake_learner import Fleet, make_settings, until
+from tests.support.synchronizer.fake_learner import Fleet, make_settings
 
 
 def known_step(s: Script, name: str) -> int:

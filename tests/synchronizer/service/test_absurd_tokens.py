@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.store import DiskStore
-from tests.support.synchronizer.fake_learner import ACCEPTED, Fleet, make_settings, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, Fleet, make_settings
 
 pytestmark = pytest.mark.asyncio
 

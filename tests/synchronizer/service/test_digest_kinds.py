@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, make_settings, serving
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 pytestmark = pytest.mark.asyncio

@@ -7,6 +7,7 @@ import logging
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.wire import incarnation_from, tensors_to
@@ -23,7 +24,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.lease_stores import members_of
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core.roster import LearnerState
@@ -20,7 +21,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.lease_stores import members_of
 

@@ -10,16 +10,14 @@ from typing import Any
 import grpc
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.rpc.access import MAX_BYTES
 from tests.support.synchronizer.access_kit import drained
-from tests.support.synchronizer.fake_learner import (
-    refusal,
-    until,
-)
+from tests.support.synchronizer.fake_learner import refusal
 from tests.support.synchronizer.guarded_kit import guarded
 
 pytestmark = pytest.mark.asyncio

@@ -9,6 +9,7 @@ import grpc
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.v1 import admin_pb2 as pb
@@ -24,7 +25,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 
 pytestmark = pytest.mark.asyncio

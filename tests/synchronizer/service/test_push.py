@@ -8,6 +8,7 @@ import grpc.aio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
@@ -21,7 +22,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.vectors import vector_for
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
@@ -24,7 +25,6 @@ from tests.support.synchronizer.fake_learner import (
     chunk_at,
     make_settings,
     serving,
-    until,
 )
 from tests.support.synchronizer.vectors import vector_for
 

@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -25,7 +26,7 @@ from tests.support.synchronizer.fake_donor import (
     trained,
     vector,
 )
-from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, refusal, serving, until
+from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, refusal, serving
 
 pytestmark = pytest.mark.asyncio
 

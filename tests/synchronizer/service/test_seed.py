@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2
@@ -19,7 +20,6 @@ from tests.support.synchronizer.fake_learner import (
     Fleet,
     chunk_at,
     serving,
-    until,
 )
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.vectors import vector_for

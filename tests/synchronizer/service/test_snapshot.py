@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
@@ -23,7 +24,6 @@ from tests.support.synchronizer.fake_learner import (
     make_settings,
     refusal,
     serving,
-    until,
 )
 
 pytestmark = pytest.mark.asyncio

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.range_updates import range_request
@@ -34,7 +35,6 @@ from tests.support.synchronizer.fake_learner import (
     chunk_at,
     refusal,
     serving,
-    until,
 )
 from tests.support.synchronizer.shard_kit import running, scripted, settings_for, training
 from tests.support.tls_files import Authority

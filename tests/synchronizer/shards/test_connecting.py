@@ -6,13 +6,14 @@ import time
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel, parse_address
 from decoupled_diloco.security.credentials import PLAINTEXT
 from synchronizer_server.shards import links
 from synchronizer_server.shards.group import Shards
 from tests.support.messages import raises
-from tests.support.synchronizer.fake_learner import PATIENCE_S, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.shard_kit import Replica, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]

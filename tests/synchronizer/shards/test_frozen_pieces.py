@@ -5,11 +5,12 @@ import asyncio
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
-from tests.support.synchronizer.fake_learner import ACCEPTED, until
+from tests.support.synchronizer.fake_learner import ACCEPTED
 from tests.support.synchronizer.shard_kit import NUM_FRAGMENTS, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]

@@ -5,9 +5,10 @@ import shutil
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.shards.volume import DiskVolume
-from tests.support.synchronizer.fake_learner import DROPPED, PATIENCE_S, until
+from tests.support.synchronizer.fake_learner import DROPPED, PATIENCE_S
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     Replica,

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc import tensor_lists
 from learner_client import load_published
 from learner_client.model import safetensors_io
 from synchronizer_server.shards import description
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import running, settings_for
 
 

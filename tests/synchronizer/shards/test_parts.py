@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Range
 from decoupled_diloco.layout.ranges import cut_fragment
@@ -19,7 +20,7 @@ from learner_client.island.parts import parts_of
 from learner_client.sync.push_messages import Parts, combined, encode
 from learner_client.sync.updates import apply_changes, change_of
 from learner_client.sync.uplink import Upload
-from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
 from tests.support.synchronizer.shard_kit import gradient_for, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.parametrize("num_shards", [0, 2])]

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.local.plan import free_ports
@@ -11,7 +12,6 @@ from learner_client import load_published
 from learner_client.sync import routes
 from learner_client.sync.routes import Routes
 from synchronizer_server.shards.session import Session
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.fake_watcher import FakeWatcher
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,

@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
@@ -12,7 +13,7 @@ from synchronizer_server.core.damping import Damper
 from synchronizer_server.leader.health.peers import PeerMonitor
 from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
-from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED, until
+from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     gradient_for,

@@ -6,12 +6,13 @@ import threading
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.store import RangeStore
 from synchronizer_server.store.log_policy import MAX_UNSYNCED_ROUNDS
-from tests.support.synchronizer.fake_learner import PATIENCE_S, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]

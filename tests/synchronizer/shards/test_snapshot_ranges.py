@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.node.restore import restore_store
@@ -13,7 +14,6 @@ from synchronizer_server.shards.group import Group
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Session, Shard
 from tests.support.outer_optimizers import outer_settings
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import exported, resumed, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]

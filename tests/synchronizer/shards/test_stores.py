@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.node.restore import restore_snapshot
@@ -15,7 +16,6 @@ from synchronizer_server.shards.session import Session
 from synchronizer_server.store.disk import DiskStore
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
-from tests.support.synchronizer.fake_learner import until
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
     Replica,

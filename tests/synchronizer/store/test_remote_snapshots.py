@@ -8,6 +8,7 @@ import threading
 import pytest
 from click.testing import CliRunner
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.snapshots import MANIFEST, SnapshotName
@@ -25,7 +26,7 @@ from tests.support.object_storage import (
     fleet_with_snapshots,
     survives_the_loss_of_its_store,
 )
-from tests.support.synchronizer.fake_learner import PATIENCE_S, until
+from tests.support.synchronizer.fake_learner import PATIENCE_S
 from tests.support.synchronizer.store_scenario import RUN
 
 
