@@ -62,7 +62,10 @@ class Participant(ABC):
     def __init__(
         self, options: LearnerOptions, hooks: StepHooks, schedule: GlobalSchedule, rank: int
     ) -> None:
-        self._options, self._hooks, self._schedule, self._rank = options, hooks, schedule, rank
+        self._options = options
+        self._hooks = hooks
+        self._schedule = schedule
+        self._rank = rank
         self._position = DataPosition()
         self._probe = LoopProbe(self._position)
         self._meter = OverheadMeter()
@@ -187,7 +190,8 @@ class Participant(ABC):
         ) > 0:
             time.sleep(pause_s)
         began = time.perf_counter()
-        recorded, self._loss = self._loss if loss is None else loss, None
+        recorded = self._loss if loss is None else loss
+        self._loss = None
         # A float, such as the sum of a mask, would fail in the report and look like an outage.
         step = (
             int(num_tokens),
@@ -253,7 +257,8 @@ class Participant(ABC):
             if not reader.has_begun or reader.ended_at == view.local_step:
                 self._termination.exit_unless_noticed()
             reader.ended_at = view.local_step
-        is_new, reader.has_begun = not reader.has_begun, True
+        is_new = not reader.has_begun
+        reader.has_begun = True
         if view.finished or view.draining:
             return False
         if is_new:
@@ -455,7 +460,8 @@ class Participant(ABC):
 
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into the model."""
-        entered_at, is_supervised = time.perf_counter(), not self._options.is_local
+        entered_at = time.perf_counter()
+        is_supervised = not self._options.is_local
         with contextlib.ExitStack() as supervision:
             if is_supervised:
                 supervision.enter_context(self._termination.handling())

@@ -103,12 +103,14 @@ class Session:
         watchdog: Watchdog,
         training_state: Callable[[], TrainingState] | None,
     ) -> None:
-        client, address = options.client, options.address
+        client = options.client
+        address = options.address
         if not (options.is_local or options.transport):
             address = address or client.required("address")
         name = options.learner_id or client.required("learner_id")
         security = options.load_security()
-        self._options, self._meter = options, meter
+        self._options = options
+        self._meter = meter
         self._identity = Identity(
             learner_id=name,
             run_id=options.run_id or "",
@@ -123,14 +125,18 @@ class Session:
         self._monitor = Monitor(
             options.journal, options.metrics_address, options.on_change, options.on_move
         )
-        self.exchange = exchange = Exchange(name, on_change=self._monitor.on_change)
-        exchange.is_divided = isinstance(parameters, DividedModel)
+        self.exchange = exchange = Exchange(
+            name,
+            on_change=self._monitor.on_change,
+            is_divided=isinstance(parameters, DividedModel),
+            idle_seconds=lambda: watchdog.idle_s,
+        )
         self._carrier = carrier_of(parameters)
-        exchange.idle_seconds = lambda: watchdog.idle_s
         self.metrics = LearnerCollector(name, exchange, meter, security)
         self._is_metrics_public = security.insecure or client.is_page_open
 
-        self.parameters, self.probe = parameters, probe
+        self.parameters = parameters
+        self.probe = probe
         self._model = parameters if isinstance(parameters, KnowsModel) else None
         self._boundary = Boundary(name, self._carrier, exchange)
         self._divergence = DivergenceGuard(name, exchange)
@@ -171,8 +177,11 @@ class Session:
     @property
     def view(self) -> View:
         """The state that a script can ask for."""
-        grant, core, state = self.grant, self.exchange.core, self.exchange.connection.state
-        global_step, total = core.global_step, grant.settings.total_global_steps
+        grant = self.grant
+        core = self.exchange.core
+        state = self.exchange.connection.state
+        global_step = core.global_step
+        total = grant.settings.total_global_steps
         return View(
             finished=state is State.FINISHED or 0 < total <= global_step,
             draining=state is State.DRAINING,
@@ -187,12 +196,12 @@ class Session:
     def status(self) -> LearnerStatus:
         """The state of the connection, and the counters."""
         address = "" if self._search is None else self._search.leadership.current
-        return status_of(self.exchange, address)
+        return status_of(self.exchange, address, self.states.source)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """See ``Learner.state_dict``."""
         _ = self.grant
-        return self._boundary.saved_state().to_dict()
+        return self.states.resume_point().to_dict()
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
         """See ``Learner.load_state_dict``."""
@@ -206,12 +215,13 @@ class Session:
 
     def step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         """Ends an inner step. See ``Learner.step``."""
-        worker, began = self._running(), time.perf_counter()
+        worker = self._running()
+        began = time.perf_counter()
         if num_tokens < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self.exchange.failure is not None:
             raise self.exchange.failure
-        self.exchange.signals = self.probe.after_step()
+        self.exchange.record_signals(self.probe.after_step())
         self.states.before_step()
         self._check_model()
         if has_diverged := self._divergence.needs_restore():
@@ -228,7 +238,8 @@ class Session:
         self._buffers.after_step(num_tokens, is_finished=self.view.finished)
         self.states.after_step()
         now = time.perf_counter()
-        loop_s, self._stepped_at = now - self._stepped_at, now
+        loop_s = now - self._stepped_at
+        self._stepped_at = now
         self.exchange.report(
             num_tokens=num_tokens,
             loss=loss,
@@ -350,11 +361,13 @@ class Session:
         """Leaves the run without saving anything. Any thread may call it."""
         if self._worker is None:
             return
-        was_training, self._is_training = self._is_training, False
+        was_training = self._is_training
+        self._is_training = False
         draining = self.exchange.connection.state is State.DRAINING  # Leaving changes the state.
         if termination.is_requested():
             # Launchers restart a terminated learner, but not one that an operator drained.
-            reason, draining = "SIGTERM", False
+            reason = "SIGTERM"
+            draining = False
         elif reason == SCRIPT_ENDED:
             reason = termination.stop_signal() or reason
         self._worker.stop(reason)
@@ -441,7 +454,9 @@ def _state_options(
     registry: Registry | None,
     training_state: Callable[[], TrainingState] | None,
 ) -> StateOptions:
-    client, snapshots, recover = options.client, options.snapshots, options.recover
+    client = options.client
+    snapshots = options.snapshots
+    recover = options.recover
     can_save = registry is not None and registry.can_save
     for name in () if can_save else ("checkpoints", "resume_from", "stateful"):
         if getattr(options, name):

@@ -28,7 +28,7 @@ from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 from synchronizer_server.leader.health.peers import PeerMonitor
 from synchronizer_server.stats.run_warnings import RunWarnings
 
@@ -84,7 +84,7 @@ class LockstepFleet:
         seed = [vector_of(self._parameters, layout, x.index).numpy() for x in layout.fragments]
         self.states = [FragmentState.seeded(x) for x in seed]
         self._versions = [Version(1, 0, x.digest()) for x in self.states]
-        self._staged: dict[ev.PushKey, Staged] = {}
+        self._staged: dict[ev.PushKey, ValidatedGradient] = {}
         self._tokens_per_step = setup.trainer.batch_size * setup.trainer.sequence_length
         self.members: dict[str, Member] = {}
         for shard in range(setup.run.num_learners):

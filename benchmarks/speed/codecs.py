@@ -30,7 +30,7 @@ from learner_client.train.model import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 from learner_client.train.tokenizer import build_tokenizer
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
 RUN: Final = RunSettings(num_learners=2, codec_up="fp32", codec_down="fp32")
 WARM_UP: Final = 6
@@ -58,7 +58,7 @@ class Coded:
 
 
 def _merge(
-    merger: Merger, states: list[FragmentState], fragment: int, pushes: Sequence[Staged]
+    merger: Merger, states: list[FragmentState], fragment: int, pushes: Sequence[ValidatedGradient]
 ) -> int:
     """Plays a round and replaces the fragment's state; returns the bytes of its update."""
     for push in pushes:
@@ -97,7 +97,7 @@ def train(folder: Path) -> tuple[Layout, list[Sync]]:
             ]
         )
         for p, vectors in enumerate(syncs[-1]):
-            _merge(merger, states, p, [Staged(x) for x in vectors])
+            _merge(merger, states, p, [ValidatedGradient(x) for x in vectors])
             for learner in learners:
                 learner.parameters.write_fragment(
                     layout.fragments[p], torch.from_numpy(states[p].published)

@@ -179,7 +179,8 @@ class ShardedState(FragmentState):
     @classmethod
     def of(cls, version: Version, num_shards: int) -> Self:
         """Returns the stand-in for a version."""
-        none, digests = np.empty(0, np.float32), {DigestKind.XXH3: version.digest}
+        none = np.empty(0, np.float32)
+        digests = {DigestKind.XXH3: version.digest}
         return cls(
             published=none, residual=none, momentum=none, digests=digests, num_shards=num_shards
         )

@@ -119,7 +119,9 @@ class OuterStep:
         """
         if self.rule is not None:
             return self._apply_rule(state, self.rule)
-        size, layout, optimizer = len(state.published), self.update_codec.format, self.optimizer
+        size = len(state.published)
+        layout = self.update_codec.format
+        optimizer = self.optimizer
         gradient = self.gradient_codec.view(self.gradient, size).buffers
         mu = optimizer.momentum
         look_ahead = mu * (1 - mu) if optimizer.heloco else mu
@@ -127,7 +129,8 @@ class OuterStep:
         old = (state.published, state.residual, state.momentum)
         published, residual, momentum = (_staggered(size, place) for place in range(3))
         update = memory.empty(layout.num_bytes(size), np.uint8).data
-        new, target = (published, residual, momentum), Coded.of(layout, size, update).buffers
+        new = (published, residual, momentum)
+        target = Coded.of(layout, size, update).buffers
 
         def work(start: int, stop: int, digests: Digests) -> bool:
             return backend.outer_step(old, gradient, numbers, start, stop, new, target, digests)
@@ -141,7 +144,8 @@ class OuterStep:
 
     def _apply_rule(self, state: FragmentState, rule: Rule) -> Stepped:
         """Takes a step of plain SGD along the direction that the optimizer gives."""
-        optimizer, size = OuterOptimizer.named(rule.optimizer), len(state.published)
+        optimizer = OuterOptimizer.named(rule.optimizer)
+        size = len(state.published)
         gradient = self.gradient_codec.decode(self.gradient, size)
         moments = optimizer.step(state.read_only(), gradient, self.optimizer, rule.numbers)
         if moments is None:
@@ -170,7 +174,8 @@ class OuterStep:
         return stepped._replace(state=after)
 
     def _skip(self, state: FragmentState) -> Stepped:
-        size, layout = len(state.published), self.update_codec.format
+        size = len(state.published)
+        layout = self.update_codec.format
         update = Sum(np.zeros(size, dtype=np.float32)).encode(layout)
         # Learners add the zeros too, which turns -0 into +0.
         published = Sum(state.published, Coded.of(layout, size, update)).dense()

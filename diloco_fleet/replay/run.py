@@ -44,7 +44,7 @@ from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.outline import Tensors
 from learner_client.model.tensors import floats_of
 from learner_client.sync.feedback import Feedback
-from synchronizer_server.fragments.merger import Merger, Staged, difference
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient, difference
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.tape.reader import Tape, settings_in
@@ -216,7 +216,7 @@ class _Stage:
                 self._add_sum(merge, merger, [(item, copy) for item, (copy, _) in group])
                 continue
             for item, (copy, base) in group:
-                staged = Staged(self._received(merge, item, copy))
+                staged = ValidatedGradient(self._received(merge, item, copy))
                 shift = None if base is None else _shift(before, self._states[base].state)
                 age = 0 if base is None else merger.age_of(step, item.base_step)
                 momentum = before.state.momentum

@@ -95,7 +95,7 @@ class SimulatedLearner(Process):
         self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
         observe(loop, exchange.pull, self._on_pull)
-        observe(loop, exchange.settled, self._on_push_answered)
+        observe(loop, exchange.on_push_result, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
         try:
             await learner.__aenter__()  # never left: a simulated learner does not say goodbye

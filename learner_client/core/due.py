@@ -44,7 +44,8 @@ class DueFragments:
     def rewound(self, global_step: int) -> None:
         """Records the global step at which a new term starts, which may be lower than before."""
         self._global_step = global_step
-        self._scheduled_at, self._pulled = -1, None
+        self._scheduled_at = -1
+        self._pulled = None
 
     def scheduled(
         self, global_step: int, fragments: Sequence[int], *, is_lockstep: bool = False
@@ -52,7 +53,8 @@ class DueFragments:
         """Records a schedule, ignoring unknown and repeated fragments."""
         self.observe(global_step)
         self._scheduled = _existing(tuple(fragments), self._num_fragments)
-        self._scheduled_at, self._is_lockstep = global_step, is_lockstep
+        self._scheduled_at = global_step
+        self._is_lockstep = is_lockstep
         if self._scheduled[:1] == (self._pulled,):  # its round collects again
             self._pulled = None
 
@@ -66,7 +68,9 @@ class DueFragments:
         These are all that are due, unless the quorum needs every learner. Then no round passes this
         learner by, so a step that follows a pull serves exactly the round after that pull's.
         """
-        due, pulled, self._pulled = self.now(), self._pulled, None
+        due = self.now()
+        pulled = self._pulled
+        self._pulled = None
         if not self._is_lockstep or pulled is None:
             return due
         following = (pulled + 1) % self._num_fragments

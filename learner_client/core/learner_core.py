@@ -155,7 +155,8 @@ class LearnerCore:
         have accepted such a value.
         """
         if term != self._term:
-            self._term, self._begun_at = term, global_step
+            self._term = term
+            self._begun_at = global_step
             self.due.rewound(global_step)
         self.due.observe(global_step)
         if local_step <= MOST_STEPS:
@@ -196,7 +197,8 @@ class LearnerCore:
 
     def take_report(self) -> StepReport | None:
         """Takes all unsent steps as one report."""
-        report, self._report = self._report, None
+        report = self._report
+        self._report = None
         return report
 
     def give_back(self, report: StepReport) -> None:
@@ -226,7 +228,8 @@ class LearnerCore:
 
     def stamp(self, fragment: int) -> Stamp:
         """Returns the stamp for a copy made now."""
-        base, application = self._versions[fragment], self._applications[fragment]
+        base = self._versions[fragment]
+        application = self._applications[fragment]
         return Stamp(fragment, base, application, self._local_step, self.counters.totals)
 
     def copied(self, stamp: Stamp) -> None:
@@ -249,13 +252,15 @@ class LearnerCore:
         data_position: int = 0,
     ) -> None:
         """Queues this step's report, merged with any unsent one."""
-        step, applied = self._local_step, self.known_global_steps
+        step = self._local_step
+        applied = self.known_global_steps
         newer = StepReport(
             step, 1, num_tokens, loss, step_s, overhead_s, applied, data_lease_id, data_position
         )
         self._report = merge_reports(self._report, newer)
 
     def _adopt(self, fragment: int, version: Version) -> None:
-        self._versions[fragment], self._known[fragment] = version, version.global_step
+        self._versions[fragment] = version
+        self._known[fragment] = version.global_step
         if (position := (version.term, version.global_step)) > self._position:
             self._position = position

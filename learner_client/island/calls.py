@@ -26,7 +26,7 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from learner_client.island.frames import decode_error, encode_error, reaching_ranks
-from learner_client.island.held import Held
+from learner_client.island.handle_table import HandleTable
 from learner_client.island.messages import Message, Messenger
 from learner_client.island.ranks import Ranks
 from learner_client.island.replies import Replies
@@ -77,7 +77,7 @@ class Calls:
         self.rank, self.world_size = ranks.rank, ranks.world_size
         self.jobs: dict[str, Job] = {}
         self.transfers: dict[str, Transfer] = {}
-        self.held = Held()
+        self.held = HandleTable()
         self.on_close: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.failure: DilocoError | None = None
         with _not_preempting():  # gloo's threads inherit it.

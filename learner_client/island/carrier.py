@@ -65,7 +65,9 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         mover: FragmentMover,
     ) -> None:
         self._tensors = tensors
-        self._calls, self._held, self._mover = calls, calls.held, mover
+        self._calls = calls
+        self._held = calls.held
+        self._mover = mover
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
         self._session: tuple[str, str] | None = None
@@ -84,9 +86,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """See ``Carrier``. Only the join waits to learn whether all ranks reach the leader."""
         if self._connections is None:
             return
-        is_first, self._connections.own_routes = self._session is None, routes
+        is_first = self._session is None
+        self._connections.own_routes = routes
         await self.aclose()
-        self._session, self._name = (leader, to_text(caller)), caller.watcher_id
+        self._session = (leader, to_text(caller))
+        self._name = caller.watcher_id
         if is_first:
             await self._probe()
         if not self.are_connected:
@@ -94,7 +98,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
     async def aclose(self) -> None:
         """See ``Carrier``."""
-        probing, self._probing = self._probing, None
+        probing = self._probing
+        self._probing = None
         if probing is not None:
             await cancel(probing)
 
@@ -148,7 +153,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
     def read(self, fragment: Fragment) -> PublishedHandle:
         """See ``Carrier``."""
-        copy, published = self._held.add(Handle()), self._held.add(PublishedHandle())
+        copy = self._held.add(Handle())
+        published = self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
         number = self._held.number
         self._calls.run("publish", fragment.index, number(copy), number(published))
@@ -184,13 +190,13 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         fragment: Fragment,
         base: PublishedHandle,
         local: Capture,
-        owed: ResidualHandle | None,
+        feedback: ResidualHandle | None,
         wanted: PushFormat,
     ) -> Encoded:
         """See ``Carrier``."""
         has_feedback = wanted.feedback_decay is not None
         residual = self._held.add(ResidualHandle()) if has_feedback else None
-        values = {"base": base, "copy": local, "owed": owed, "residual": residual}
+        values = {"base": base, "copy": local, "feedback": feedback, "residual": residual}
         return self._encode(fragment, wanted, **values)._replace(residual=residual)
 
     def _encode(self, fragment: Fragment, wanted: PushFormat, **handles: object) -> Encoded:
@@ -286,7 +292,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, PublishedHandle] | None
     ) -> PublishedHandle:
         """See ``Carrier``."""
-        change, parts = update.change(held), self._mover.parts(fragment)
+        change = update.change(held)
+        parts = self._mover.parts(fragment)
         base = None if held is None else held[1]
         return self._relay(fragment, parts, [change], update.result, base)
 
@@ -324,7 +331,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
     def _sha256(self, fragment: Fragment, published: PublishedHandle) -> bytes:
         """SHA-256 cannot be divided, so the ranges pass through rank 0 one after the other."""
-        hashed, number = hashlib.sha256(), self._held.number(published)
+        hashed = hashlib.sha256()
+        number = self._held.number(published)
         for rank, *_ in self._mover.parts(fragment):
             hashed.update(self._calls.run("values", number, rank)[rank].data[0])
         return hashed.digest()

@@ -53,8 +53,12 @@ class FragmentExchange:
     """
 
     def __init__(self, calls: Calls, own: ModuleParameters, model: WholeModel) -> None:
-        self._calls, self._own, self._model = calls, own, model
-        self._rank, self._shares, self.named = calls.rank, calls.held.shares, own.named
+        self._calls = calls
+        self._own = own
+        self._model = model
+        self._rank = calls.rank
+        self._shares = calls.held.shares
+        self.named = own.named
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
@@ -72,7 +76,8 @@ class FragmentExchange:
 
     def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
         """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
-        (routing, travelling, _), weights = self._plans[fragment], self._own.weights
+        (routing, travelling, _) = self._plans[fragment]
+        weights = self._own.weights
         with self._calls.in_order():
             self._calls.held.drop(released)
             if (side := self._own.side_stream) is not None:
@@ -80,7 +85,8 @@ class FragmentExchange:
                 flat = torch.empty(size, dtype=torch.float32, device=side.device)
                 self._shares[number] = side.to_host(transfers.pack(routing.reads, weights, flat))
                 return
-            flat, vector = host_vector(transfers.size_of(travelling.reads)), None
+            flat = host_vector(transfers.size_of(travelling.reads))
+            vector = None
             pairs = transfers.in_flat(travelling.reads, weights, flat)
             if own := routing.reads.get(self._rank):
                 pairs += transfers.in_range(own, weights, vector := host_vector(routing.size))
@@ -89,7 +95,8 @@ class FragmentExchange:
 
     def write(self, fragment: int, number: int) -> None:
         """Writes the blocks that `spread` has brought into the model."""
-        (routing, travelling, _), weights = self._plans[fragment], self._own.weights
+        (routing, travelling, _) = self._plans[fragment]
+        weights = self._own.weights
         regions = [(x.name, x.region) for x in all_of(routing.writes)]
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
@@ -111,7 +118,8 @@ class FragmentExchange:
 
     def gather(self, call: Call, fragment: int, number: int) -> Tensor:
         """Returns this rank's range of a copy, fp32 on the CPU."""
-        (routing, travelling, _), copy = self._plans[fragment], self._shares[number]
+        (routing, travelling, _) = self._plans[fragment]
+        copy = self._shares[number]
         if not isinstance(copy, HostCopy):
             return transfers.gather(call, self._rank, travelling, *copy)
         copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
@@ -119,7 +127,8 @@ class FragmentExchange:
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
-        (routing, travelling, _), vector = self._plans[fragment], self._shares[published]
+        (routing, travelling, _) = self._plans[fragment]
+        vector = self._shares[published]
         if (side := self._own.side_stream) is None:
             self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
             return
@@ -156,7 +165,9 @@ class FragmentExchange:
             for name, placement in self._model.placements.items()
             if not all(x.is_source for holders in placement.values() for x in holders)
         ]
-        vector, rank, weights = Vector(runs), self._rank, self._own.weights
+        vector = Vector(runs)
+        rank = self._rank
+        weights = self._own.weights
         starts = range(0, size := vector.starts[-1], _WINDOW)
         for first in range(0, len(starts), count := self._calls.world_size):
             windows = enumerate(starts[first : first + count])

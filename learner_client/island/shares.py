@@ -72,8 +72,8 @@ class Shares:
         if "copy" in use:
             local = self._exchange.gather(call, fragment, use["copy"])
             rounded = self._exchange.rounded(call, fragment, base)
-            owed = self._shares[use["owed"]] if "owed" in use else None
-            source = gradient = OuterGradient(rounded, local, owed, wanted)
+            feedback = self._shares[use["feedback"]] if "feedback" in use else None
+            source = gradient = OuterGradient(rounded, local, feedback, wanted)
             pieces = self._exchange.pieces[fragment]
             frozen = gradient.frozen_pieces(pieces, self._exchange.named, at)
             if "residual" in use:

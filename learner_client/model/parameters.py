@@ -244,7 +244,8 @@ class ModuleParameters:
             if master is not None:
                 self._with_master[fragment].add(name)
             if master is not None or others:
-                target, weights = local_tensor(self.named[name])[index], self.weights(name)[index]
+                target = local_tensor(self.named[name])[index]
+                weights = self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
         with self.replacement.own_write(self.named[name] for name, _ in regions):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Version
 from learner_client.core.connection import State
+from learner_client.core.sources import Choice
 from learner_client.state.exchange import Exchange
 
 
@@ -55,12 +56,13 @@ class LearnerStatus:
     state_reason: str = ""
 
 
-def status_of(exchange: Exchange, address: str) -> LearnerStatus:
+def status_of(exchange: Exchange, address: str, source: Choice | None = None) -> LearnerStatus:
     """Returns a learner's current status.
 
     Args:
         exchange: the state that the learner's threads share.
         address: address of the current synchronizer.
+        source: where the inner state came from, once that is decided.
     """
     connection, counts, grant = exchange.connection, exchange.counts, exchange.grant
     return LearnerStatus(
@@ -79,8 +81,8 @@ def status_of(exchange: Exchange, address: str) -> LearnerStatus:
         bytes_up=counts.bytes_up,
         bytes_down=counts.bytes_down,
         versions={} if grant is None else exchange.core.versions,
-        state_source="" if exchange.source is None else exchange.source.source.kind,
-        state_reason=str(exchange.source or ""),
+        state_source="" if source is None else source.source.kind,
+        state_reason=str(source or ""),
     )
 
 

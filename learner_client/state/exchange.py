@@ -1,7 +1,8 @@
 """The state that the training thread and the background thread share.
 
-One lock guards it. The lock is held only for a few assignments, never during a tensor copy, a
-network call or a wait. A training step therefore never blocks on the network.
+It changes only through its own methods. One lock guards the fields that must change together. The
+lock is held only for a few assignments, never during a tensor copy, a network call or a wait. A
+training step therefore never blocks on the network.
 """
 
 from __future__ import annotations
@@ -15,15 +16,14 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.telemetry.logs import StartUp
 from decoupled_diloco.values.versions import Version
-from learner_client.checkpoint.snapshots import SnapshotExchange
+from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.tracing import Tracer
 from learner_client.core.connection import Change, Connection, Event, State
 from learner_client.core.learner_core import AnswerDecline, LearnerCore, PullRequest, Stamp
 from learner_client.core.pending import PendingUpdates
-from learner_client.core.prefixes import NO_PREFIXES
+from learner_client.core.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
-from learner_client.core.sources import Choice
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
@@ -45,10 +45,17 @@ class Exchange:
     Args:
         learner_id: for log lines.
         on_change: called with every change of state, outside the lock.
+        is_divided: whether copies lie on the ranks of an island, and need no buffer here.
+        idle_seconds: returns for how long the training thread has shown no activity, if known.
     """
 
     def __init__(
-        self, learner_id: str, *, on_change: Callable[[Change], None] | None = None
+        self,
+        learner_id: str,
+        *,
+        on_change: Callable[[Change], None] | None = None,
+        is_divided: bool = False,
+        idle_seconds: Callable[[], float | None] = lambda: None,
     ) -> None:
         self._lock = threading.Lock()
         self._offered = threading.Condition(self._lock)
@@ -76,16 +83,11 @@ class Exchange:
         self.synced: Future[None] = Future()
         self.join_progress = ProgressMeter()
         """Advances while the initial parameters or a peer's inner state are transferred."""
-        self.is_divided = False
-        """Whether the values of copies lie on the ranks of an island, and need no buffer here."""
+        self.is_divided = is_divided
         self.is_caught_up = False
         self.is_waiting_for_data = False
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
-        self.fresh_at = 0
-        """The global step at which the inner state was last fresh, here or in its donors."""
-        self.source: Choice | None = None
-        """Where the inner state came from, and why."""
         self._is_void = False
         self.data = LeasedData(
             is_over=self._is_over,
@@ -93,8 +95,8 @@ class Exchange:
             on_wait=self._waits_for_data,
         )
         self.data.on_hand_out = self.trace.handed_out
-        self.may_train: Callable[[], bool] = lambda: True
-        self.idle_seconds: Callable[[], float | None] = lambda: None
+        self._may_train: Callable[[], bool] = lambda: True
+        self.idle_seconds = idle_seconds
 
     # -- both threads ----------------------------------------------------------------------
 
@@ -143,6 +145,10 @@ class Exchange:
         _LOG.warning("%s: %s: %s", self._learner_id, reason, message)
         self.warnings.add(reason, message)
 
+    def keep_snapshots_in(self, directory: SnapshotDirectory | None) -> None:
+        """Sets the place of this learner's checkpoints for snapshots, before it joins."""
+        self.snapshots.directory = directory
+
     def on_event(self, event: Event, reason: str = "", detail: str = "") -> None:
         """Applies an event to the connection's state."""
         with self._lock:
@@ -150,6 +156,14 @@ class Exchange:
         self.notify(change)
 
     # -- background thread -----------------------------------------------------------------
+
+    def adopt_prefixes(self, prefixes: Prefixes) -> None:
+        """Records the prefixes that precede the model's names in the run."""
+        self.prefixes = prefixes
+
+    def hold_training_until(self, may_train: Callable[[], bool]) -> None:
+        """Adds a condition to `on_all_fragments_held`, which must be called again once it holds."""
+        self._may_train = may_train
 
     def begin(self, core: LearnerCore, layout: Layout, bases: Mapping[int, Published]) -> None:
         """Installs the layout and the bookkeeping after the first join."""
@@ -160,7 +174,7 @@ class Exchange:
             self._newest = core.versions
             self._buffers = BufferPool(most=2 * len(core.due.now()))
 
-    def granted(self, grant: Grant) -> None:
+    def on_joined(self, grant: Grant) -> None:
         """Records a successful join."""
         self.snapshots.joined(grant.term, grant.snapshot)
         self.data.begin(grant.settings)
@@ -175,7 +189,7 @@ class Exchange:
             up = self._connection.up()
         self.notify(up or change)
 
-    def connected(self) -> None:
+    def on_connected(self) -> None:
         """Records that the synchronizer responded on a stream."""
         if self._connection.online:
             return
@@ -184,7 +198,7 @@ class Exchange:
         self._start_up.end()
         self.notify(change)
 
-    def lost(self, error: DilocoError) -> None:
+    def on_disconnected(self, error: DilocoError) -> None:
         """Records a lost connection or a transient error."""
         with self._lock:
             self._connection.on_event(Event.LOST)
@@ -200,13 +214,13 @@ class Exchange:
         with self._lock:
             self._connection.record_failure(error.reason, error.message)
 
-    def waits(self, reason: str, detail: str) -> None:
+    def record_wait(self, reason: str, detail: str) -> None:
         """Records what the learner is waiting for, and logs it once."""
         with self._lock:
             change = self._connection.waits(reason, detail)
         self.notify(change)
 
-    def failed(self, error: DilocoError) -> None:
+    def fail(self, error: DilocoError) -> None:
         """Records a permanent error, which the next step raises."""
         event = Event.FENCE if error.reason is Reason.FENCED else Event.REFUSE
         with self._lock:
@@ -216,7 +230,7 @@ class Exchange:
         if not self.synced.done():
             self.synced.set_exception(error)
 
-    def ended(self) -> None:
+    def on_worker_ended(self) -> None:
         """Fails any wait for the initial parameters, because the background work has ended."""
         if not self.synced.done():
             self.synced.set_exception(
@@ -225,6 +239,23 @@ class Exchange:
                     f"the connection ended before the parameters came: {self._connection.detail}",
                 )
             )
+
+    def on_watch_ended(self) -> None:
+        """Records that updates may be missed from now on, until a new stream has caught up."""
+        self.is_caught_up = False
+
+    def on_caught_up(self) -> None:
+        """Records that all updates from before the stream opened have been offered."""
+        self.is_caught_up = True
+
+    def on_digest_mismatch(self) -> None:
+        """Counts an update that did not lead to the published version."""
+        self.counts.num_digest_mismatches += 1
+
+    def count_bytes(self, *, up: int = 0, down: int = 0) -> None:
+        """Counts the payload bytes of pushes and updates."""
+        self.counts.bytes_up += up
+        self.counts.bytes_down += down
 
     def offer(self, update: Update) -> None:
         """Queues an update for the next boundary, unless the fragment already has that version."""
@@ -239,9 +270,9 @@ class Exchange:
             self._pending.offer(update.fragment, update)
             self._offered.notify_all()
 
-    def all_held(self) -> None:
+    def on_all_fragments_held(self) -> None:
         """Lets training start once every fragment is held, unless a recovery is still pending."""
-        if not self.may_train():
+        if not self._may_train():
             return
         with self._lock:
             change = self._connection.on_event(Event.SYNCED)
@@ -267,7 +298,7 @@ class Exchange:
             capture.num_readers -= 1
             self._recycle(capture)
 
-    def settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
+    def on_push_result(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         """Records the outcome of a push."""
         with self._lock:
             self.counts.pushes[outcome] += 1
@@ -286,7 +317,7 @@ class Exchange:
         with self._lock:
             self.core.give_back(report)
 
-    def scheduled(
+    def on_schedule(
         self, global_step: int, fragments: tuple[int, ...], *, is_lockstep: bool = False
     ) -> None:
         """Records the synchronizer's schedule of upcoming fragments."""
@@ -294,6 +325,10 @@ class Exchange:
             self.core.due.scheduled(global_step, fragments, is_lockstep=is_lockstep)
 
     # -- training thread, in this order ----------------------------------------------------
+
+    def record_signals(self, signals: Signals) -> None:
+        """Records the readings of this step, which the next messages carry."""
+        self.signals = signals
 
     def count(self, num_tokens: int) -> list[Update]:
         """Counts a step and takes the pending updates, in order."""
@@ -312,7 +347,7 @@ class Exchange:
         with self._offered:
             self._offered.wait_for(lambda: len(self._pending), timeout_s)
 
-    def applied(self, update: Update) -> None:
+    def on_update_applied(self, update: Update) -> None:
         """Records that an update was written into the model."""
         self.snapshots.applied(update.version)
         self.trace.applied(update.fragment, update.version)
@@ -330,7 +365,7 @@ class Exchange:
                 self._drop_capture(fragment)
             return [self._blank(fragment) for fragment in due]
 
-    def copied(self, captures: list[Capture]) -> None:
+    def offer_copies(self, captures: list[Capture]) -> None:
         """Makes copies available to pushes. An incomplete copy must have its ``wait`` set."""
         with self._lock:
             if self._is_void:
@@ -366,7 +401,7 @@ class Exchange:
 
     # -- leased data -----------------------------------------------------------------------
 
-    def leases_lost(self) -> None:
+    def on_leases_lost(self) -> None:
         """Voids the unmerged progress, because its samples were reassigned to other learners."""
         self.data.lost()
         self.void_progress()
@@ -382,7 +417,7 @@ class Exchange:
         """Whether this boundary must discard the progress since the last updates."""
         return self._is_void or progress.is_lost
 
-    def discarded(self) -> None:
+    def on_progress_discarded(self) -> None:
         """Records that the model was reset to the published copy."""
         with self._lock:
             self._is_void = False
@@ -397,7 +432,7 @@ class Exchange:
     def _waits_for_data(self, detail: str) -> None:
         self.is_waiting_for_data = bool(detail)
         if self._connection.online:
-            self.waits("data" if detail else "", detail)
+            self.record_wait("data" if detail else "", detail)
         elif detail:
             _LOG.warning("%s: training is waiting for data: %s", self._learner_id, detail)
 
@@ -405,7 +440,8 @@ class Exchange:
 
     def _blank(self, fragment: int) -> Capture:
         assert self.layout is not None, "not joined yet"
-        stamp, size = self.core.stamp(fragment), self.layout.fragments[fragment].num_elements
+        stamp = self.core.stamp(fragment)
+        size = self.layout.fragments[fragment].num_elements
         if self.is_divided:
             return Capture(stamp=stamp)
         buffer = self._buffers.take(size)

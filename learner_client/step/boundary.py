@@ -86,7 +86,7 @@ class Boundary:
         self.write(updates)
         if self._exchange.is_void(progress):
             self.write_published()
-            self._exchange.discarded()
+            self._exchange.on_progress_discarded()
 
     def write_published(self) -> None:
         """Overwrites the model with the published copy."""
@@ -99,14 +99,14 @@ class Boundary:
         for update in updates:
             fragment = self._layout().fragments[update.fragment]
             self._model.write(fragment, update.vector)
-            self._exchange.applied(update)
+            self._exchange.on_update_applied(update)
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""
         captures = self._exchange.to_copy()
         for capture in captures:
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
-        self._exchange.copied(captures)
+        self._exchange.offer_copies(captures)
 
     def saved_state(self) -> ResumePoint:
         """Returns the learner's own state. During a snapshot, this is its state at the cut.
@@ -115,7 +115,9 @@ class Boundary:
         such a push went to a round after the cut, or the cut has a newer update of the fragment,
         which resets the counters anyway.
         """
-        core, grant, cut = self._exchange.core, self._exchange.grant, self._cut
+        core = self._exchange.core
+        grant = self._exchange.grant
+        cut = self._cut
         here = {p: x for p, x in self._exchange.bases.items() if isinstance(x, Tensor)}
         assert grant is not None, "joined"
         return ResumePoint(
@@ -127,7 +129,6 @@ class Boundary:
             leases=self._saved_leases() if cut is not None else None,
             trace=self._exchange.trace.saved(),
             origin=grant.origin,
-            fresh_at=self._exchange.fresh_at,
         )
 
     def _saved_leases(self) -> SavedLeases | None:
@@ -164,7 +165,7 @@ class Boundary:
         # With leases, the samples behind the local progress are reassigned to other learners.
         if saved.is_void or (settings.data_mode == "leases" and is_void):
             self.write_published()
-            self._exchange.discarded()
+            self._exchange.on_progress_discarded()
         if saved.cut is not None:
             self._finish(saved.cut)
 

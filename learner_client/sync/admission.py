@@ -103,7 +103,7 @@ class Admission:
         if link.exchange.layout is None:
             begin_exchange(link.exchange, layout, grant.settings, self._saved)
         link.exchange.trace.is_wanted = response.wants_trace
-        link.exchange.granted(grant)
+        link.exchange.on_joined(grant)
         return grant
 
     async def _find_prefixes(self) -> bool:
@@ -113,7 +113,9 @@ class Admission:
             return False
         run = await _fetch_if_served(link.transport)
         stored = [] if run is None else [spec.name for spec in run.tensors]
-        link.exchange.prefixes = prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
+        link.exchange.adopt_prefixes(
+            prefixes_in(stored, {spec.name for spec in link.carrier.tensors})
+        )
         return link.exchange.prefixes != NO_PREFIXES
 
     @property

@@ -119,10 +119,10 @@ class Carrier(Protocol[P, C_contra, R_contra]):
         fragment: Fragment,
         base: P,
         local: C_contra,
-        owed: R_contra | None,
+        feedback: R_contra | None,
         wanted: PushFormat,
     ) -> Encoded:
-        """Encodes an outer gradient. ``owed`` is the last residual, which it may overwrite."""
+        """Encodes an outer gradient. ``feedback`` is the last residual, which it may overwrite."""
 
     async def fetch(
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
@@ -196,14 +196,14 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         fragment: Fragment,
         base: torch.Tensor,
         local: HostCapture,
-        owed: Floats | None,
+        feedback: Floats | None,
         wanted: PushFormat,
     ) -> Encoded:
         """See `Carrier`."""
         rounded = self._parameters.local_view_of(fragment, base)
         if local.wait is not None:
             local.wait()
-        gradient = OuterGradient(rounded, local.vector, owed, wanted)
+        gradient = OuterGradient(rounded, local.vector, feedback, wanted)
         encoded = Encoded(*encode_for(wanted.shards, fragment, gradient.encode), gradient.residual)
         if not isinstance(self._parameters, ModuleParameters):
             return encoded
@@ -245,9 +245,11 @@ def caller_of(learner_id: str, grant: Grant) -> pb.WatchRequest:
     return pb.WatchRequest(watcher_id=learner_id, incarnation=incarnation_to(grant.incarnation))
 
 
-def outer_gradient(base: torch.Tensor, local: torch.Tensor, owed: Term | None = None) -> Sum:
-    """Returns ``base - local + owed``, all fp32 [n] on the CPU. It is computed as it is encoded."""
-    return Sum(floats_of(base), Term(floats_of(local), -1.0), *([] if owed is None else [owed]))
+def outer_gradient(base: torch.Tensor, local: torch.Tensor, feedback: Term | None = None) -> Sum:
+    """Returns ``base - local + feedback``, all fp32 [n] on the CPU, computed as it is encoded."""
+    return Sum(
+        floats_of(base), Term(floats_of(local), -1.0), *([] if feedback is None else [feedback])
+    )
 
 
 class Values(NamedTuple):
@@ -258,7 +260,8 @@ class Values(NamedTuple):
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
         """Encodes whole slabs of it."""
-        codec, protocol = self.wanted.codec, self.wanted.protocol
+        codec = self.wanted.codec
+        protocol = self.wanted.protocol
         return encode(floats_of(self.vector)[part], codec, protocol, compress=compress)
 
 
@@ -270,18 +273,22 @@ class OuterGradient:
     """
 
     def __init__(
-        self, base: torch.Tensor, local: torch.Tensor, owed: Floats | None, wanted: PushFormat
+        self, base: torch.Tensor, local: torch.Tensor, feedback: Floats | None, wanted: PushFormat
     ) -> None:
-        self._base, self._local, self._owed, self._wanted = base, local, owed, wanted
-        self.residual = owed  # Writing over it saves a quarter of the encoding's time.
-        if owed is None and wanted.feedback_decay is not None:
+        self._base = base
+        self._local = local
+        self._feedback = feedback
+        self._wanted = wanted
+        self.residual = feedback  # Writing over it saves a quarter of the encoding's time.
+        if feedback is None and wanted.feedback_decay is not None:
             self.residual = memory.empty(len(base), np.float32)
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
         """Encodes whole slabs of it. It uses zstd only if the format allows that too."""
-        owed, wanted = self._owed, self._wanted
+        feedback = self._feedback
+        wanted = self._wanted
         compress = compress and wanted.compress
-        own = None if owed is None else Term(owed[part], wanted.feedback_decay or 0.0)
+        own = None if feedback is None else Term(feedback[part], wanted.feedback_decay or 0.0)
         vector = outer_gradient(self._base[part], self._local[part], own)
         residual = None if self.residual is None else self.residual[part]
         return encode(vector, wanted.codec, wanted.protocol, residual=residual, compress=compress)
@@ -298,13 +305,16 @@ class OuterGradient:
             named: this process's parameters. Other pieces are judged by their values alone.
             start: where the vectors begin, if they are only a range of the fragment.
         """
-        frozen, end = [], -start
+        frozen = []
+        end = -start
         for index, piece in enumerate(pieces):
-            origin, end = end, end + piece.num_elements
+            origin = end
+            end = end + piece.num_elements
             if piece.tensor in named and named[piece.tensor].requires_grad:
                 continue
             part = slice(max(origin, 0), max(end, 0))
-            base, local = floats_of(self._base)[part], floats_of(self._local)[part]
+            base = floats_of(self._base)[part]
+            local = floats_of(self._local)[part]
             if np.array_equal(base[:_SAMPLE], local[:_SAMPLE]) and np.array_equal(base, local):
                 frozen.append(index)
         return frozen

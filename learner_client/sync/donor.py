@@ -46,7 +46,7 @@ class Donor:
         """Whether a copy of the state is being sent."""
         return (donation := self._donation) is not None and donation.state is not None
 
-    def serve(self, core: LearnerCore, make_room: Callable[[], None]) -> None:
+    def serve(self, core: LearnerCore, fresh_at: int, make_room: Callable[[], None]) -> None:
         """Makes the requested copy once its versions are applied. A failure costs only the peer."""
         donation, registry = self._donation, self._registry
         if donation is None or registry is None or donation.copied.done():
@@ -64,7 +64,7 @@ class Donor:
         except Exception as error:
             donation.copied.set_exception(error)
         else:
-            donation.copied.set_result((core.local_step, applied))
+            donation.copied.set_result((core.local_step, fresh_at, applied))
 
     def postpone(self, progress: int) -> None:
         """Lets the peer wait for other work, for as long as its ``progress`` changes."""
@@ -118,7 +118,8 @@ class _Donation:
     Attributes:
         donate: the leader's request.
         state: the copy, once the training thread has made it.
-        copied: then has its local step, and the global step of each fragment; None declines.
+        copied: then has its local step, the global step at which the state was last fresh, and
+            that of each fragment; None declines.
         meter: advances while the copy is made and prepared for sending.
         num_bytes: bytes of inner state sent so far.
     """
@@ -126,7 +127,7 @@ class _Donation:
     def __init__(self, link: LearnerLink, donate: synchronizer_pb2.Donate, grant: Grant) -> None:
         self._link, self.donate, self._grant = link, donate, grant
         self.state: OutgoingTensors | None = None
-        self.copied: Future[tuple[int, tuple[int, ...]] | None] = Future()
+        self.copied: Future[tuple[int, int, tuple[int, ...]] | None] = Future()
         self.meter = ProgressMeter()
         self.num_bytes = 0
         self._begun: Future[None] = Future()
@@ -181,10 +182,9 @@ class _Donation:
             hello.lanes.CopyFrom(state.lanes)
         clock = link.clock()
         del clock.known_global_steps[:]
-        clock.own_step, applied = copied
+        clock.own_step, clock.fresh_at, applied = copied
         clock.known_global_steps.extend(applied)
         clock.process = link.exchange.trace.process
-        clock.fresh_at = link.exchange.fresh_at
         hello.clock.CopyFrom(clock)
         hello.MergeFrom(synchronizer_pb2.RecoverHello(trace=link.exchange.trace.to_send()))
         return hello

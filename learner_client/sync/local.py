@@ -72,7 +72,7 @@ class LocalRun:
         core = exchange.core
         # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.
         self._term = max((version.term for version in core.versions.values()), default=0)
-        exchange.granted(
+        exchange.on_joined(
             Grant(
                 incarnation=Incarnation(self._term, 1),
                 term=self._term,
@@ -85,8 +85,8 @@ class LocalRun:
         )
         if saved is None or not saved.copies:
             self.publish_all()
-        exchange.is_caught_up = True
-        exchange.all_held()
+        exchange.on_caught_up()
+        exchange.on_all_fragments_held()
 
     def publish_due(self) -> None:
         """Publishes the global steps that fall within the inner step about to be counted."""

@@ -208,7 +208,8 @@ async def send(
     sent.CopyFrom(header)
     sent.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES * begins_small
-    upload, response = upload or Upload(), None
+    upload = upload or Upload()
+    response = None
     if may_stripe:
         response = await push_striped(transport, sent, payload, first_bytes, upload)
     if response is None:

@@ -89,19 +89,19 @@ class Pusher:
 
     Args:
         link: the learner's connection and shared state.
-        on_unknown: called when a rejection requires a new join or ends the session.
+        on_session_lost: called when a rejection requires a new join or ends the session.
         notify: queues a message on the report stream.
     """
 
     def __init__(
         self,
         link: LearnerLink,
-        on_unknown: Callable[[DilocoError], None],
+        on_session_lost: Callable[[DilocoError], None],
         notify: Callable[[synchronizer_pb2.ReportRequest], None] = lambda _: None,
     ) -> None:
         self._notify = notify
         self._link = link
-        self._on_unknown = on_unknown
+        self._on_session_lost = on_session_lost
         self._feedback = Feedback[Residual]()
         self._uplink = Uplink()
         self._was_accepted = True
@@ -138,7 +138,7 @@ class Pusher:
         self._tasks[task] = push
         if self._link.runtime.has_time and report_after_s > 0:
             self._report_after(push, report_after_s)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_push_done)
         return None
 
     def on_committed(self, committed: int) -> None:
@@ -172,7 +172,8 @@ class Pusher:
         Raises:
             DilocoError: the push was rejected.
         """
-        link, layout = self._link, self._link.exchange.layout
+        link = self._link
+        layout = self._link.exchange.layout
         assert layout is not None, "joined"
         wanted = PushFormat(
             codec="fp32",
@@ -201,7 +202,7 @@ class Pusher:
             return False
         raise DilocoError(reason, response.message, fragment=fragment)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_push_done(self, task: asyncio.Task[None]) -> None:
         push = self._tasks.pop(task)
         if push.next_report is not None:
             push.next_report.cancel()
@@ -225,11 +226,16 @@ class Pusher:
         push.next_report = asyncio.get_running_loop().call_later(min(delay_s, interval_s), report)
 
     async def _push(self, push: _Push, work: PushWork, shards: Sequence[str]) -> None:
-        link, grant, stamp, pull = self._link, push.grant, work.answer.stamp, work.answer.pull
-        owed = self._feedback.take(pull.fragment, term=pull.term, base_step=stamp.base.global_step)
+        link = self._link
+        grant = push.grant
+        stamp = work.answer.stamp
+        pull = work.answer.pull
+        residual = self._feedback.take(
+            pull.fragment, term=pull.term, base_step=stamp.base.global_step
+        )
         try:
-            encoding, payload, lost, frozen = await link.runtime.offload(
-                lambda: self._encode(work, grant, owed, shards)
+            encoding, payload, next_residual, frozen = await link.runtime.offload(
+                lambda: self._encode(work, grant, residual, shards)
             )
         finally:
             link.exchange.release(work.capture)
@@ -240,18 +246,18 @@ class Pusher:
             encoding=encoding,
             clock=link.clock(),
         )
-        header.has_feedback = owed is not None
+        header.has_feedback = residual is not None
         header.frozen_pieces.extend(frozen)
         header.MergeFrom(synchronizer_pb2.PushHeader(trace=link.exchange.trace.to_send()))
         try:
             async with asyncio.timeout_at(push.expires_at) as push.limit, self._turn(push):
                 response = await self.deliver(header, payload, push.upload)
         except TimeoutError:
-            self._settled(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
+            self._record_result(stamp, accepted=False, outcome=str(Reason.TOO_LATE))
             self._warn_undelivered(stamp.fragment, self._last_error)
             return
         except DilocoError as error:
-            self._settled(stamp, accepted=False, outcome=str(error.reason))
+            self._record_result(stamp, accepted=False, outcome=str(error.reason))
             if not self._check_session(error):
                 self._warn_undelivered(stamp.fragment, str(error))
             return
@@ -259,14 +265,14 @@ class Pusher:
             push.limit = None
         accepted = response.outcome == synchronizer_pb2.PUSH_OUTCOME_ACCEPTED
         outcome = "ACCEPTED" if accepted else str(reason_of(response.reason))
-        self._settled(stamp, accepted=accepted, outcome=outcome)
+        self._record_result(stamp, accepted=accepted, outcome=outcome)
         if not accepted:
-            self._explain(header, response)
+            self._on_rejected(header, response)
             return
-        if lost is not None and response.reason != Reason.DUPLICATE:
+        if next_residual is not None and response.reason != Reason.DUPLICATE:
             # A round may pull twice. A duplicate means that a different copy may have won.
             self._feedback.accepted(
-                pull.fragment, term=pull.term, global_step=pull.global_step, residual=lost
+                pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )
 
     def _turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
@@ -277,17 +283,19 @@ class Pusher:
         may_wait = push.next_report is not None
         return self._uplink.turn(push.upload) if may_wait else contextlib.nullcontext()
 
-    def _settled(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
+    def _record_result(self, stamp: Stamp, *, accepted: bool, outcome: str) -> None:
         self._was_accepted = accepted
         if accepted:
             self._undelivered.discard(stamp.fragment)
             self._above_bound_at.pop(stamp.fragment, None)
-        self._link.exchange.settled(stamp, accepted=accepted, outcome=outcome)
+        self._link.exchange.on_push_result(stamp, accepted=accepted, outcome=outcome)
 
     def _encode(
-        self, work: PushWork, grant: Grant, owed: Residual | None, shards: Sequence[str]
+        self, work: PushWork, grant: Grant, residual: Residual | None, shards: Sequence[str]
     ) -> Encoded:
-        layout, pull, settings = self._link.exchange.layout, work.answer.pull, grant.settings
+        layout = self._link.exchange.layout
+        pull = work.answer.pull
+        settings = grant.settings
         assert layout is not None, "joined"
         wanted = PushFormat(
             codec=codec_in_force(settings.codec_up, pull.codec),
@@ -298,7 +306,7 @@ class Pusher:
             feedback_decay=settings.error_feedback_decay if settings.error_feedback else None,
         )
         fragment = layout.fragments[pull.fragment]
-        return self._link.carrier.encode_push(fragment, work.base, work.capture, owed, wanted)
+        return self._link.carrier.encode_push(fragment, work.base, work.capture, residual, wanted)
 
     async def deliver(
         self,
@@ -311,11 +319,14 @@ class Pusher:
         Raises:
             DilocoError: the error is not retryable, or too many attempts made no progress.
         """
-        runtime, backoff, offset = self._link.runtime, Backoff(first_s=0.05, most_s=1.0), 0
+        runtime = self._link.runtime
+        backoff = Backoff(first_s=0.05, most_s=1.0)
+        offset = 0
         failure = DilocoError(Reason.NO_PROGRESS, "the push was resumed too many times")
         num_attempts = counted_bytes = 0
         while num_attempts < _MAX_ATTEMPTS:
-            num_attempts, sent_before = num_attempts + 1, offset
+            num_attempts = num_attempts + 1
+            sent_before = offset
             try:
                 response = await self._link.routes.push(
                     header,
@@ -327,24 +338,24 @@ class Pusher:
             except DilocoError as error:
                 if error.reason not in _RETRIED:
                     raise
-                failure, offset = error, _resume_at(error, len(payload))
+                failure = error
+                offset = _resume_at(error, len(payload))
                 self._last_error = str(error)
                 self._link.exchange.record_failure(error)
             else:
                 self._last_error = ""
                 self._link.exchange.snapshots.observe(response.clock)
                 if response.outcome != synchronizer_pb2.PUSH_OUTCOME_RESUME:
-                    self._link.exchange.counts.bytes_up += len(payload)
+                    self._link.exchange.count_bytes(up=len(payload))
                     return response
                 if header.is_relayed and response.shard_addresses:
-                    payload, header.is_relayed = (
-                        redirected(payload, response.shard_addresses),
-                        False,
-                    )
+                    payload = redirected(payload, response.shard_addresses)
+                    header.is_relayed = False
                     continue
                 offset = response.staged_bytes
                 if offset >= counted_bytes + CHUNK_BYTES:
-                    num_attempts, counted_bytes = 0, offset
+                    num_attempts = 0
+                    counted_bytes = offset
                 if offset > sent_before:
                     continue
             await runtime.sleep(backoff.failed(runtime.rng.random()))
@@ -363,7 +374,7 @@ class Pusher:
             _LOG.warning(text, self._link.identity.learner_id, error)
         self._undelivered.add(fragment)
 
-    def _explain(
+    def _on_rejected(
         self, header: synchronizer_pb2.PushHeader, response: synchronizer_pb2.PushResponse
     ) -> None:
         reason = reason_of(response.reason)
@@ -395,7 +406,7 @@ class Pusher:
         """Ends the session if the error requires it, and returns whether it did."""
         is_over = error.reason in REJOIN or error.reason in LEAVES
         if is_over:
-            self._on_unknown(error)
+            self._on_session_lost(error)
         return is_over
 
 
@@ -408,7 +419,9 @@ def _push_header(
     clock: types_pb2.Clock,
 ) -> synchronizer_pb2.PushHeader:
     """Returns the header for pushing an outer gradient."""
-    pull, stamp, counters = work.answer.pull, work.answer.stamp, work.answer.counters
+    pull = work.answer.pull
+    stamp = work.answer.stamp
+    counters = work.answer.counters
     return synchronizer_pb2.PushHeader(
         kind=synchronizer_pb2.PUSH_KIND_OUTER_GRADIENT,
         learner_id=learner_id,

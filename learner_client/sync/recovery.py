@@ -58,6 +58,7 @@ class Recoverer:
 
     Attributes:
         choice: the result of that, unless the peer won and then gave no state.
+        fresh_at: the global step at which the restored state was last fresh; None without one.
         mismatch: the last error, if a peer's state did not fit.
     """
 
@@ -70,6 +71,7 @@ class Recoverer:
         expected_bytes: int,
     ) -> None:
         self.choice: Choice | None = None
+        self.fresh_at: int | None = None
         self.mismatch: DilocoError | None = None
         self._link, self._registry, self._rank = link, registry, rank
         self._watcher, self._expected_bytes = watcher, expected_bytes
@@ -104,7 +106,7 @@ class Recoverer:
         if failure is not None:
             self._report(failure)
         if self._held.is_set():
-            self._link.exchange.all_held()
+            self._link.exchange.on_all_fragments_held()
 
     async def _catch_up(self) -> None:
         """Waits until every fragment is held, and measures the link by their download."""
@@ -144,7 +146,7 @@ class Recoverer:
         """Returns None once the state is restored, or the last error if recovery failed."""
         failure = DilocoError(Reason.NO_DONOR, "no attempt is left")
         while self._num_attempts < RECOVERY_ATTEMPTS:
-            self._link.exchange.waits(
+            self._link.exchange.record_wait(
                 "recovering",
                 "waiting for the inner state of a peer, "
                 f"attempt {self._num_attempts + 1} of {RECOVERY_ATTEMPTS}",
@@ -178,7 +180,7 @@ class Recoverer:
         choice = self._rank(Offer(Source.PEER))
         await self._restore(state)
         self.choice = choice
-        self._link.exchange.fresh_at = header.clock.fresh_at
+        self.fresh_at = header.clock.fresh_at
         self._link.exchange.trace.recovered(header)
         _LOG.info(
             "%s: has the inner state of %s, %d bytes",

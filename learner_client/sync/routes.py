@@ -70,7 +70,9 @@ class Routes:
         arrivals: ProgressMeter | None = None,
     ) -> None:
         self._arrivals = arrivals or ProgressMeter()
-        self._name, self._leader, self._dial = name, leader, dial
+        self._name = name
+        self._leader = leader
+        self._dial = dial
         self.num_chunks = 0
         self._routes: dict[str, _Route] = {}
         self._pushing: dict[tuple[str, int], asyncio.Event] = {}
@@ -167,7 +169,9 @@ class Routes:
             shard=part.shard,
             part=part.part or 0,
         )
-        offset, num_failed_relays, direct = 0, 0, await self._reach(part.address)
+        offset = 0
+        num_failed_relays = 0
+        direct = await self._reach(part.address)
         while True:
             try:
                 calls = direct or self._leader
@@ -193,7 +197,8 @@ class Routes:
                     self._undelivered.discard((header.fragment, header.shard))
                     upload.record_sent()
                     return
-                sent_before, offset = offset, response.staged_bytes
+                sent_before = offset
+                offset = response.staged_bytes
                 if offset > sent_before:
                     continue
             await asyncio.sleep(RETRY_S)
@@ -212,7 +217,8 @@ class Routes:
         self, request: pb.WatchRequest, largest_bytes: int = 0
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Like `striped_watch.watch`. A header that names shards is to be followed by `fetch`."""
-        fragment, request.fetches_ranges = 0, True
+        fragment = 0
+        request.fetches_ranges = True
         async with aclosing(striped_watch.watch(self._leader, request, largest_bytes)) as responses:
             async for response in responses:
                 if response.HasField("header"):
@@ -254,7 +260,8 @@ class Routes:
             own.CopyFrom(request)
             own.range.shard = part.shard
             if header.max_parts:
-                own.range.start, own.range.stop = part.start, part.stop
+                own.range.start = part.start
+                own.range.stop = part.stop
             address = header.shard_addresses[part.shard] if header.shard_addresses else ""
             tasks.append(
                 asyncio.create_task(self._fetch(address, part, own, may_stripe=may_stripe))
@@ -302,7 +309,8 @@ class Routes:
         request: pb.WatchRequest,
         patience_s: float | None,
     ) -> RangeUpdate:
-        update, loop = RangeUpdate(part), asyncio.get_running_loop()
+        update = RangeUpdate(part)
+        loop = asyncio.get_running_loop()
         try:
             async with (
                 aclosing(stream) as responses,
@@ -360,7 +368,9 @@ class Routes:
                     "%s: the shard or relay at %.300r is unreachable; trying through the leader: %s"
                 )
                 _LOG.warning(text, self._name, address, error)
-            calls, route.calls, route.was_missed = route.calls, None, True
+            calls = route.calls
+            route.calls = None
+            route.was_missed = True
             if calls is not None:
                 await calls.aclose()
         else:

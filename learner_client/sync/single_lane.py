@@ -54,8 +54,11 @@ class OutgoingInLane(OutgoingTensors):
     def __init__(
         self, state: OutgoingTensors, link: LearnerLink, grant: Grant, donate: pb.Donate
     ) -> None:
-        self._state, self._link, self._grant = state, link, grant
-        self._chunks, self._unsent = state.chunks(link.runtime), bytearray()
+        self._state = state
+        self._link = link
+        self._grant = grant
+        self._chunks = state.chunks(link.runtime)
+        self._unsent = bytearray()
         self._header = b""
         self.lanes = pb.Lanes(
             key=secrets.token_bytes(16),
@@ -119,10 +122,14 @@ class IncomingInLane:
             raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
         assert isinstance(state, IncomingTensors), "the header has no lanes"
         state.is_verified = True
-        self._state, self._link, self._grant, self._lanes = state, link, grant, lanes
+        self._state = state
+        self._link = link
+        self._grant = grant
+        self._lanes = lanes
         self.num_bytes = state.num_bytes
         self._windows = enumerate(_window_sizes(lanes))
-        self._at, self._unread = 0, b""
+        self._at = 0
+        self._unread = b""
 
     async def take(self, _offset: int, data: bytes, runtime: Runtime) -> None:
         """Takes the next chunk of the recovery's own stream, and each window that it announces."""
@@ -131,7 +138,8 @@ class IncomingInLane:
             data = data[missing:]
         self._unread += data
         while len(self._unread) >= DIGEST_BYTES:
-            digest, self._unread = self._unread[:DIGEST_BYTES], self._unread[DIGEST_BYTES:]
+            digest = self._unread[:DIGEST_BYTES]
+            self._unread = self._unread[DIGEST_BYTES:]
             if (window := next(self._windows, None)) is None:
                 raise malformed("a donor sends more windows than it has announced")
             lane = _lane(self._link, self._grant, self._lanes, window[0])

@@ -28,7 +28,7 @@ from learner_client.checkpoint.periodic import PeriodicWriter
 from learner_client.checkpoint.rank_files import index_of
 from learner_client.checkpoint.registry import Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint
-from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
+from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
@@ -92,6 +92,7 @@ class StateManager:
 
     Attributes:
         saved: the point to resume from, loaded by the script or from a checkpoint.
+        source: where the inner state came from, and why; None until the learner has joined.
 
     Raises:
         UsageError: as `StateOptions.check`.
@@ -110,13 +111,16 @@ class StateManager:
         self._registry, self._resume_point = registry, resume_point
         if not isinstance(snapshots := options.snapshots, SnapshotDirectory):
             snapshots = SnapshotDirectory(snapshots) if snapshots else None
-        exchange.snapshots = SnapshotExchange(snapshots)
+        exchange.keep_snapshots_in(snapshots)
         folder = None if options.recover == "params" else options.checkpoints
         has_files = folder or options.resume_from or (snapshots and not options.training_state)
         self._finder: Finder | None = None
         if registry is not None and registry.can_save and has_files:
             self._finder = Finder(learner_id, folder, options.resume_from)
         self.saved: ResumePoint | None = None
+        self.source: Choice | None = None
+        # The global step at which the inner state was last fresh, here or in its donors.
+        self._fresh_at = 0
         # What the optimizer holds, unless that is the script's state, and the file that it is from.
         self._held: Offer | None = None
         self._path: Location | None = None
@@ -137,6 +141,10 @@ class StateManager:
     def has_files(self) -> bool:
         """Whether there is a state and a place for it."""
         return self._finder is not None
+
+    def resume_point(self) -> ResumePoint:
+        """Returns the learner's own part of a checkpoint."""
+        return replace(self._resume_point(), fresh_at=self._fresh_at)
 
     # -- before the join -------------------------------------------------------------------
 
@@ -162,7 +170,7 @@ class StateManager:
         snapshots = self._exchange.snapshots
         if snapshots.directory is None and run.snapshots_url:
             try:
-                snapshots.directory = SnapshotDirectory(Url(run.snapshots_url))
+                self._exchange.keep_snapshots_in(SnapshotDirectory(Url(run.snapshots_url)))
             except UsageError as error:
                 self._exchange.warn(Reason.SNAPSHOT_FAILED, error.message)
         patience_s = min(_OUTAGE_S, (self._options.join_timeout_s or math.inf) / 2)
@@ -188,13 +196,13 @@ class StateManager:
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
         self._checkpoint_id = index_of(found.main)["token"]
         if source is Source.OTHER:
-            self._exchange.fresh_at = saved.fresh_at
+            self._fresh_at = saved.fresh_at
             self._exchange.trace.borrowed(found.writer, saved.trace)
         else:
             self._resume(saved)
 
     def _resume(self, saved: ResumePoint) -> None:
-        self.saved, self._exchange.fresh_at = saved, saved.fresh_at
+        self.saved, self._fresh_at = saved, saved.fresh_at
         if self._exchange.is_divided:  # An island has no use for the copies of a single process.
             saved.drop_copies()
 
@@ -222,7 +230,7 @@ class StateManager:
                 lambda x: self._best(x, published=watcher.versions),
                 self._num_inner_bytes,
             )
-            link.exchange.may_train = self._recoverer.may_train
+            link.exchange.hold_training_until(self._recoverer.may_train)
 
     async def recover(self, grant: Grant) -> None:
         """Asks a peer in the current session, if still needed. Raises as `Recoverer.run`."""
@@ -246,12 +254,14 @@ class StateManager:
         exchange, saved = self._exchange, self.saved
         assert exchange.grant is not None, "joined"
         self._origin = origin = exchange.grant.origin
-        exchange.source = choice = (self._recoverer and self._recoverer.choice) or self._best()
+        self.source = choice = (self._recoverer and self._recoverer.choice) or self._best()
+        if self._recoverer is not None and self._recoverer.fresh_at is not None:
+            self._fresh_at = self._recoverer.fresh_at
         if self._registry is not None:
             _LOG.info("%s: the optimizer state comes from %s", self._learner_id, choice)
             self._finish_restore()
         if choice.source is Source.FRESH:
-            exchange.fresh_at = exchange.core.global_step
+            self._fresh_at = exchange.core.global_step
             if not is_finished:
                 self._warn_if_state_is_lost()
         if saved is not None and origin.run_uid and saved.origin.is_foreign_to(origin):
@@ -326,7 +336,7 @@ class StateManager:
         if self._writer is not None and not self._is_memory_checked:
             self._check_memory()
         if donor is not None:
-            donor.serve(exchange.core, self._free_copy)
+            donor.serve(exchange.core, self._fresh_at, self._free_copy)
         if self._writer is not None and not (donor is not None and donor.holds_copy):
             self._writer.save_if_due()
 
@@ -380,9 +390,9 @@ class StateManager:
         self._exchange.void_progress()
         self._states.restore(found.main, found.path, "all but data")
         self._finish_restore()
-        self._exchange.fresh_at = found.saved.fresh_at
-        self._exchange.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
-        _LOG.info("%s: the optimizer state comes from %s", self._learner_id, self._exchange.source)
+        self._fresh_at = found.saved.fresh_at
+        self.source = Choice(Source.SNAPSHOT, "the run went back while it was training")
+        _LOG.info("%s: the optimizer state comes from %s", self._learner_id, self.source)
 
     def _finish_restore(self) -> None:
         self._states.finish_restore()
@@ -405,7 +415,7 @@ class StateManager:
             self._exchange.warn(Reason.MEMORY_TOO_SMALL, shortage)
 
     def _capture(self, target: Location, keep: str) -> TrainingState:
-        own = replace(self._resume_point(), is_void=self._is_void)
+        own = replace(self.resume_point(), is_void=self._is_void)
         state = self._states.capture(self._merged, target, keep)
         self._report_problems(Reason.CHECKPOINT_FAILED)
         return replace(state, learner=own.to_dict(copy=False))

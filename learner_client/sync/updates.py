@@ -197,7 +197,8 @@ def apply_changes(
         DilocoError: ``MALFORMED`` for a delta without ``held``.
     """
     at, end = (changes[0].start, changes[-1].stop) if changes else (0, 0)
-    vector, slabs = memory.empty(end - at, np.float32), []
+    vector = memory.empty(end - at, np.float32)
+    slabs = []
     for start, stop, is_full, terms in changes:
         part = slice(start - at, stop - at)
         if is_full:

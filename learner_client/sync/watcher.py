@@ -78,7 +78,7 @@ class Watcher:
                 try:
                     await self._stream(grant)
                 finally:
-                    self._link.exchange.is_caught_up = False
+                    self._link.exchange.on_watch_ended()
             except DilocoError as error:
                 self._recover_from(error)
                 await self._link.runtime.sleep(
@@ -92,7 +92,7 @@ class Watcher:
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             self._held.pop(int(fragment), None)
             if error.reason is Reason.DIGEST_MISMATCH:
-                self._link.exchange.counts.num_digest_mismatches += 1
+                self._link.exchange.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
             else:
                 _LOG.warning("%s: %s", learner_id, error)
@@ -130,7 +130,7 @@ class Watcher:
             stream = fetches.read_ahead(without_outdated(stream))
         async with contextlib.aclosing(stream) as responses:
             async for response in responses:
-                link.exchange.connected()
+                link.exchange.on_connected()
                 kind = response.WhichOneof("kind")
                 if kind == "header":
                     # Read the clock first, because it may be the marker of a cut before this
@@ -153,7 +153,8 @@ class Watcher:
                     link.exchange.snapshots.observe(response.caught_up.clock)
                     is_caught_up = True
                 if is_caught_up and not skipped:
-                    self._is_current = link.exchange.is_caught_up = True
+                    self._is_current = True
+                    link.exchange.on_caught_up()
                 if not link.exchange.synced.done() or kind == "caught_up":
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
@@ -162,7 +163,8 @@ class Watcher:
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
     ) -> Fetched[Published] | None:
         """Fetches an announced update. Returns None if there is already a later one."""
-        fragment, result = header.fragment, version_from(header.result)
+        fragment = header.fragment
+        result = version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
         held, _ = self._held.get(fragment, (None, None))
@@ -178,7 +180,8 @@ class Watcher:
         """Applies an announced update. Returns False if there is already a later one."""
         if (fetched := await fetches.result(header)) is None:
             return False
-        fragment, result = header.fragment, version_from(header.result)
+        fragment = header.fragment
+        result = version_from(header.result)
         apply = partial(fetched.apply, result, self.vector(fragment))
         await self._take(fragment, result, fetched.num_bytes, apply)
         return True
@@ -186,18 +189,19 @@ class Watcher:
     async def _take(
         self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], Published]
     ) -> None:
-        exchange, vector = self._link.exchange, await self._link.runtime.offload(apply)
+        exchange = self._link.exchange
+        vector = await self._link.runtime.offload(apply)
         self._held[fragment] = (result, vector)
-        exchange.counts.bytes_down += num_bytes
+        exchange.count_bytes(down=num_bytes)
         exchange.offer(Update(fragment=fragment, version=result, vector=vector))
         self._backoff.succeeded()
 
     def _check_complete(self, num_fragments: int) -> None:
         if self._is_current and len(self._held) == num_fragments:
-            self._link.exchange.all_held()
+            self._link.exchange.on_all_fragments_held()
 
     def _report_missing(self, num_fragments: int) -> None:
         if len(self._held) < num_fragments and not self._link.exchange.synced.done():
-            self._link.exchange.waits(
+            self._link.exchange.record_wait(
                 "first_parameters", "waiting for the published parameters of the run"
             )

@@ -177,7 +177,7 @@ class Worker:
             await self._leave(link)
             await link.routes.aclose()
             await link.transport.aclose()
-            self._exchange.ended()
+            self._exchange.on_worker_ended()
 
     async def _serve(self, link: LearnerLink) -> None:
         """Restores a checkpoint and stays connected. A permanent error goes to the next step."""
@@ -186,10 +186,10 @@ class Worker:
                 await self._restore(link)
             await self._stay_connected(link)
         except DilocoError as error:
-            self._exchange.failed(error)
+            self._exchange.fail(error)
         except Exception as error:
             _LOG.exception("%s: the background work failed", self._identity.learner_id)
-            self._exchange.failed(
+            self._exchange.fail(
                 DilocoError(Reason.INTERNAL, f"{type(error).__name__}: {error}; see the log")
             )
 
@@ -207,7 +207,7 @@ class Worker:
             except DilocoError as caught:
                 if is_fatal(error := self._search.on_error(caught)):
                     raise error from None
-                self._exchange.lost(error)
+                self._exchange.on_disconnected(error)
                 await self._pause()
 
     async def _pause(self) -> None:
@@ -224,7 +224,8 @@ class Worker:
         saved = self._states.saved
         watcher = Watcher(link, {} if saved is None else saved.copies)
         pusher = Pusher(link, self._fail_session, self._notify)
-        search, admission = self._search, Admission(link, self._search, saved)
+        search = self._search
+        admission = Admission(link, self._search, saved)
         search.relay = admission.relay
         self._states.connect(link, watcher)
         grant = None
@@ -240,14 +241,14 @@ class Worker:
                 except DilocoError as caught:
                     error = search.on_error(caught)
                     if error.reason is Reason.LEASE_LOST:
-                        self._exchange.leases_lost()
+                        self._exchange.on_leases_lost()
                     if is_fatal(error):
-                        self._exchange.failed(error)
+                        self._exchange.fail(error)
                         return
                     if error.reason in REJOIN or not self._exchange.synced.done():
                         grant = None
                     if error.reason not in REJOIN:
-                        self._exchange.lost(error)
+                        self._exchange.on_disconnected(error)
                     await self._pause()
         finally:
             await self._states.disconnect()
@@ -326,7 +327,7 @@ class Worker:
                 try:
                     async for response in responses:
                         self._backoff.succeeded()
-                        self._exchange.connected()
+                        self._exchange.on_connected()
                         self._on_response(response, grant, pusher)
                 finally:
                     # A transport may ask for one more request after the call has ended.
@@ -358,7 +359,7 @@ class Worker:
             notice = response.quarantine
             self._usual_loss = notice.usual_loss if notice.HasField("usual_loss") else None
             if notice.reason or self._exchange.connection.reason == Reason.QUARANTINED:
-                self._exchange.waits(*left_out(notice.reason, notice.seconds))
+                self._exchange.record_wait(*left_out(notice.reason, notice.seconds))
         elif kind == "traced":
             self._exchange.trace.acknowledged(response.traced)
         elif kind == "donate":
@@ -370,7 +371,7 @@ class Worker:
             )
 
     def _on_schedule(self, schedule: synchronizer_pb2.Schedule, pusher: Pusher) -> None:
-        self._exchange.scheduled(
+        self._exchange.on_schedule(
             schedule.global_step, tuple(schedule.due_fragments), is_lockstep=schedule.is_lockstep
         )
         pusher.on_committed(schedule.global_step)
@@ -388,7 +389,8 @@ class Worker:
             max_parts=message.max_parts,
             is_relayed=message.is_relayed,
         )
-        shards, after_s = tuple(message.shard_addresses), message.report_preparing_after_seconds
+        shards = tuple(message.shard_addresses)
+        after_s = message.report_preparing_after_seconds
         reason = pusher.on_pull(pull, grant, shards, after_s, message.chunk_bytes)
         if reason is not None:
             declined = synchronizer_pb2.PullDeclined(
@@ -433,7 +435,8 @@ class Worker:
                     yield synchronizer_pb2.ReportRequest(warning=warning)
             report = self._exchange.take_report()
             if report is not None:
-                is_sent, step = False, link.inner_step(report)
+                is_sent = False
+                step = link.inner_step(report)
                 notes.add(step, self._exchange.signals.loaders)
                 try:
                     yield synchronizer_pb2.ReportRequest(inner_step=step)
@@ -455,7 +458,8 @@ class Worker:
 
     async def _leave(self, link: LearnerLink) -> None:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
-        grant, state = self._exchange.grant, self._exchange.connection.state
+        grant = self._exchange.grant
+        state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._exchange.data
             request = synchronizer_pb2.LeaveRequest(

@@ -39,6 +39,22 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LayoutFixed(Event):
+    """The first learner has supplied the model, which ``strategy`` cuts into P fragments."""
+
+    num_fragments: int
+    strategy: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IncarnationTaken(Event):
+    """The membership store knows an incarnation number of a learner that no record does."""
+
+    learner_id: str
+    number: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LearnerJoined(Event):
     """A learner was granted an incarnation, which fences all its earlier ones.
 
@@ -314,6 +330,13 @@ class ShardsChanged(Event):
     problem: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DampingSkipped(Event):
+    """A round is merged without its damping, because a shard is too old to apply it."""
+
+    global_step: int
+
+
 @frequent
 class RoundMerged(Event):
     """The outer step of a round is computed; its result has this version."""
@@ -488,7 +511,9 @@ class Tick(Event):
     """Time passed; sent at `SynchronizerCore.wake_at`."""
 
 
-MembershipEvent = LearnerJoined | StreamOpened | StreamClosed | LearnerLeft
+MembershipEvent = (
+    IncarnationTaken | LearnerJoined | StreamOpened | StreamClosed | LearnerDrained | LearnerLeft
+)
 RecoveryEvent = RecoveryAsked | DonationProgressed | DonationFailed | RecoveryEnded
 SnapshotEvent = (
     SnapshotWanted | SnapshotProgressed | SnapshotRecorded | SnapshotKept | SnapshotFailed

@@ -9,7 +9,7 @@ from enum import StrEnum
 from decoupled_diloco.values.versions import Version
 
 
-class Place(StrEnum):
+class Ancestry(StrEnum):
     """The position of a version relative to our lineage."""
 
     CURRENT = "current"
@@ -72,7 +72,7 @@ class Lineage:
         chain.clear()
         chain.append(version)
 
-    def place(self, fragment: int, version: Version) -> Place:
+    def ancestry_of(self, fragment: int, version: Version) -> Ancestry:
         """Classifies ``version``, primarily by its digest.
 
         An older version that is no longer retained is stale even if it has the current digest.
@@ -81,13 +81,13 @@ class Lineage:
         chain = self._chains[fragment]
         older = version.global_step < chain[-1].global_step and version not in chain
         if version.digest == chain[-1].digest:
-            return Place.STALE if older else Place.CURRENT
+            return Ancestry.STALE if older else Ancestry.CURRENT
         if not older and self._match(fragment, version) is not None:
-            return Place.RETAINED
+            return Ancestry.RETAINED
         ours = {(v.term, v.global_step) for v in chain}
         foreign = (version.term, version.global_step) in ours
         newer = (version.term, version.global_step) > (chain[-1].term, chain[-1].global_step)
-        return Place.FOREIGN if foreign or newer else Place.STALE
+        return Ancestry.FOREIGN if foreign or newer else Ancestry.STALE
 
     def own(self, fragment: int, version: Version) -> Version:
         """Returns the retained version that a base stands for, which may have other numbers."""

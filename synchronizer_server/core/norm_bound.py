@@ -80,7 +80,8 @@ class NormScale:
             learner_id: the learner whose latest push is above that bound.
             voters: ids of the learners that train now; the learner itself always votes.
         """
-        latest, usual_bound = self._latest[fragment], self.bound(fragment, 1)
+        latest = self._latest[fragment]
+        usual_bound = self.bound(fragment, 1)
         others = [latest.get(x, 0.0) for x in voters if x != learner_id]
         if usual_bound is None or not others:
             return usual_bound is None or not self.is_outlier(learner_id)

@@ -33,7 +33,8 @@ def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
     """`fleet_step_s` for step times in ascending order, in constant time."""
     if not steps:
         return None
-    low, high = steps[(len(steps) - 1) // 2], steps[len(steps) // 2]
+    low = steps[(len(steps) - 1) // 2]
+    high = steps[len(steps) // 2]
     if low == high:
         return low
     if len(steps) >= _FEWEST_TO_COMPARE:

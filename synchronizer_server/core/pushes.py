@@ -33,7 +33,7 @@ from synchronizer_server.core.events import (
     PushStaged,
     SumStaged,
 )
-from synchronizer_server.core.lineage import Place
+from synchronizer_server.core.lineage import Ancestry
 from synchronizer_server.core.push_deadlines import Deadline, PushDeadlines
 from synchronizer_server.core.records import ContributionRecord
 from synchronizer_server.core.roster import Learner, countable
@@ -49,7 +49,7 @@ _Key = tuple[str, Incarnation, int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class PushVerdict:
     """The answer to a push that is not accepted now."""
 
     outcome: Outcome
@@ -57,23 +57,23 @@ class Verdict:
     message: str
 
 
-_ACCEPTED_BEFORE: Final = Verdict(
+_ACCEPTED_BEFORE: Final = PushVerdict(
     Outcome.ACCEPTED, Reason.DUPLICATE, "this push was accepted before"
 )
 
 
-SUM_LOST: Final = Verdict(
+SUM_LOST: Final = PushVerdict(
     Outcome.DROPPED, Reason.UNAVAILABLE, "a shard was lost; the round will pull again"
 )
 
 
-def dropped(reason: Reason, message: str) -> Verdict:
+def dropped(reason: Reason, message: str) -> PushVerdict:
     """Returns the verdict for a push that is valid but not merged."""
-    return Verdict(Outcome.DROPPED, reason, message)
+    return PushVerdict(Outcome.DROPPED, reason, message)
 
 
-def _refused(reason: Reason, message: str) -> Verdict:
-    return Verdict(Outcome.REFUSED, reason, message)
+def _refused(reason: Reason, message: str) -> PushVerdict:
+    return PushVerdict(Outcome.REFUSED, reason, message)
 
 
 @dataclass(slots=True)
@@ -81,7 +81,7 @@ class PushHandler:
     """Handles all push events, and remembers the first answer for each key."""
 
     state: CoreState
-    _answers: OrderedDict[_Key, Verdict] = field(default_factory=OrderedDict)
+    _answers: OrderedDict[_Key, PushVerdict] = field(default_factory=OrderedDict)
 
     def on_opened(self, event: PushOpened) -> bool:
         """Handles a header. Returns True if the push is staged, False if it is answered."""
@@ -89,7 +89,7 @@ class PushHandler:
         if (first := self._answers.get(key)) is not None:
             self.settle(key, first)
             return False
-        round_, pending = self._asked(key)
+        round_, pending = self._find_pending(key)
         verdict = self._check(event, round_)
         if round_ is None or pending is None:
             self.settle(key, verdict or self._not_wanted(key))
@@ -115,23 +115,25 @@ class PushHandler:
 
     def on_preparing(self, event: PushPreparing) -> None:
         """Records that the learner works on its push. After the header, only bytes are progress."""
-        _, pending = self._asked(event.key)
+        _, pending = self._find_pending(event.key)
         if pending is not None and pending.header is None:
-            pending.was_preparing, pending.progressed_at = True, self.state.now
+            pending.was_preparing = True
+            pending.progressed_at = self.state.now
 
     def on_held(self, event: PushHeld) -> None:
         """Stops or restarts the clock of a push."""
-        _, pending = self._asked(event.key)
+        _, pending = self._find_pending(event.key)
         if pending is not None and pending.header is not None:
             pending.hold(event.cause, self.state.now)
 
     def on_progressed(self, event: PushProgressed) -> None:
         """Records that more bytes are staged."""
-        _, pending = self._asked(event.key)
+        _, pending = self._find_pending(event.key)
         if pending is None or pending.header is None:
             return
         if event.staged_bytes > pending.staged_bytes:
-            pending.staged_bytes, pending.progressed_at = event.staged_bytes, self.state.now
+            pending.staged_bytes = event.staged_bytes
+            pending.progressed_at = self.state.now
 
     def on_staged(
         self, event: PushStaged | PushRelayed, sender: Learner | None, now: float
@@ -143,13 +145,14 @@ class PushHandler:
         key = event.key
         if key in self._answers:
             return False
-        round_, pending = self._asked(key)
+        round_, pending = self._find_pending(key)
         if round_ is None or pending is None or sender is None:
             self.settle(key, self._not_wanted(key))
             return False
         if pending.header is None:
             return False  # an earlier push, answered before the learner was pulled again
-        scale, num_steps = self.state.scale, pending.header.num_steps
+        scale = self.state.scale
+        num_steps = pending.header.num_steps
         scale.note_latest(key.fragment, key.learner_id, event.norm, num_steps)
         bound = scale.bound(key.fragment, num_steps)
         if bound is not None and event.norm > bound and not self._is_shared(round_, key.learner_id):
@@ -166,7 +169,7 @@ class PushHandler:
             else:
                 self.drop(round_, key.learner_id, _refused(Reason.NORM_BOUND, message))
             return False
-        header = self._bounded(pending.header, sender, now)
+        header = self._clamp_counters(pending.header, sender, now)
         if type(event) is PushRelayed:
             pending.weighed = header, event.norm
             return False
@@ -178,7 +181,7 @@ class PushHandler:
         """Accepts the pushes in a sum, unless one of them has been dropped since it was weighed."""
         pushes = []
         for key in event.keys:
-            round_, pending = self._asked(key)
+            round_, pending = self._find_pending(key)
             sender = self.state.roster.current(key.learner_id, key.incarnation)
             if round_ is None or pending is None or pending.weighed is None or sender is None:
                 return
@@ -236,7 +239,7 @@ class PushHandler:
             return
         make = _refused if event.refused else dropped
         verdict = make(event.reason, event.message)
-        round_, pending = self._asked(event.key)
+        round_, pending = self._find_pending(event.key)
         if round_ is None or pending is None:
             self.settle(event.key, verdict)
         else:
@@ -301,7 +304,8 @@ class PushHandler:
 
     def take_back(self, round_: Round) -> None:
         """Drops all learners from a round whose sum is lost, so they can push again."""
-        step, fragment = round_.global_step, round_.fragment
+        step = round_.global_step
+        fragment = round_.fragment
         for learner_id in list(round_.pending):
             self.drop(round_, learner_id, SUM_LOST)
         published = self.state.lineage.current(fragment).global_step
@@ -318,14 +322,14 @@ class PushHandler:
         round_.accepted.clear()
         round_.transfers_s.clear()
 
-    def drop(self, round_: Round, learner_id: str, verdict: Verdict) -> None:
+    def drop(self, round_: Round, learner_id: str, verdict: PushVerdict) -> None:
         """Removes a learner from a round and answers its current or future push."""
         pending = self._take_out(round_, learner_id, verdict)
         learner = self.state.roster.current(learner_id, pending.incarnation)
         if learner is not None and self.state.quarantine.counts(verdict.reason, pending.limit_s):
             self._count_failure(learner, verdict.reason)
 
-    def _take_out(self, round_: Round, learner_id: str, verdict: Verdict) -> Pending:
+    def _take_out(self, round_: Round, learner_id: str, verdict: PushVerdict) -> Pending:
         pending = round_.drop(learner_id, verdict.reason)
         key = PushKey(learner_id, pending.incarnation, round_.global_step, round_.fragment)
         self.settle(key, verdict)
@@ -368,7 +372,7 @@ class PushHandler:
         if detail:
             self.drop_learner(learner_id, Reason.QUARANTINED, detail)
 
-    def settle(self, key: PushKey, verdict: Verdict) -> None:
+    def settle(self, key: PushKey, verdict: PushVerdict) -> None:
         """Answers a push that is not accepted, counts it and remembers the answer."""
         first = key not in self._answers
         learner = self.state.roster.current(key.learner_id, key.incarnation)
@@ -388,7 +392,7 @@ class PushHandler:
             )
         )
 
-    def _asked(self, key: PushKey) -> tuple[Round | None, Pending | None]:
+    def _find_pending(self, key: PushKey) -> tuple[Round | None, Pending | None]:
         """Returns the push's round, and its entry there if the round still waits for it."""
         round_ = self.state.round(key.global_step)
         if round_ is None or (pending := round_.pending.get(key.learner_id)) is None:
@@ -400,7 +404,7 @@ class PushHandler:
         """Forgets an answer, because the learner is pulled again in the same round."""
         self._answers.pop(key, None)
 
-    def _remember(self, key: PushKey, verdict: Verdict) -> None:
+    def _remember(self, key: PushKey, verdict: PushVerdict) -> None:
         self._answers[key] = verdict
         if len(self._answers) > _MAX_ANSWERS:
             self._answers.popitem(last=False)
@@ -408,7 +412,8 @@ class PushHandler:
     def _accept(
         self, round_: Round, learner: Learner, header: PushOpened, norm: float, now: float
     ) -> None:
-        key, state = header.key, self.state
+        key = header.key
+        state = self.state
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
         weight = contribution_weight(header.num_tokens, header.num_steps)
@@ -435,7 +440,7 @@ class PushHandler:
         self._remember(key, _ACCEPTED_BEFORE)
         state.effects.append(AcceptPush(key, weight, rebase))
 
-    def _bounded(self, claimed: PushOpened, learner: Learner, now: float) -> PushOpened:
+    def _clamp_counters(self, claimed: PushOpened, learner: Learner, now: float) -> PushOpened:
         """Returns the header with clamped counters, and reports when clamping starts."""
         state = self.state
         if is_plainly_credible(claimed, learner, state.roster.least_tokens_per_step()):
@@ -460,9 +465,10 @@ class PushHandler:
         learner.counters_cut = cut
         return header
 
-    def _check(self, event: PushOpened, round_: Round | None) -> Verdict | None:
+    def _check(self, event: PushOpened, round_: Round | None) -> PushVerdict | None:
         """Returns why this push cannot be accepted, or None."""
-        key, state = event.key, self.state
+        key = event.key
+        state = self.state
         refusal = state.roster.why_not_current(key.learner_id, key.incarnation, state.term)
         if refusal is not None:
             return _refused(*refusal)
@@ -485,17 +491,18 @@ class PushHandler:
             )
         return _check_counters(event) or self._check_base(event)
 
-    def _check_base(self, event: PushOpened) -> Verdict | None:
-        lineage, key = self.state.lineage, event.key
+    def _check_base(self, event: PushOpened) -> PushVerdict | None:
+        lineage = self.state.lineage
+        key = event.key
         ours = lineage.current(key.fragment)
         if event.base.global_step != ours.global_step or event.base.digest != ours.digest:
-            place = lineage.place(key.fragment, event.base)
-            if place is Place.FOREIGN:
+            ancestry = lineage.ancestry_of(key.fragment, event.base)
+            if ancestry is Ancestry.FOREIGN:
                 return dropped(
                     Reason.BASE_MISMATCH,
                     f"base {event.base} is not an ancestor of the current version {ours}",
                 )
-            if place is Place.STALE:
+            if ancestry is Ancestry.STALE:
                 return dropped(
                     Reason.STALE_BASE,
                     f"base {event.base} is no longer retained; the current version is {ours}",
@@ -507,7 +514,7 @@ class PushHandler:
             )
         return None
 
-    def _not_wanted(self, key: PushKey) -> Verdict:
+    def _not_wanted(self, key: PushKey) -> PushVerdict:
         round_ = self.state.round(key.global_step)
         asked = round_ is None or not round_.collecting
         if asked and 0 < key.global_step <= self.state.last_opened:
@@ -517,8 +524,9 @@ class PushHandler:
         )
 
 
-def _check_counters(event: PushOpened) -> Verdict | None:
-    tokens, steps = event.num_tokens, event.num_steps
+def _check_counters(event: PushOpened) -> PushVerdict | None:
+    tokens = event.num_tokens
+    steps = event.num_steps
     if steps == 0 or tokens == 0:
         return dropped(Reason.NOT_READY, "no tokens trained since the last update")
     if steps > event.local_step:

@@ -219,7 +219,7 @@ class Roster:
         number = learner.incarnation.number if learner is not None else 0
         return Incarnation(term, 1 + max(number, self._taken.get(learner_id, 0)))
 
-    def is_taken(self, learner_id: str, number: int) -> None:
+    def reserve_incarnation(self, learner_id: str, number: int) -> None:
         """Reserves an incarnation number that the membership store knows but no record does."""
         self._taken[learner_id] = max(number, self._taken.get(learner_id, 0))
 
@@ -345,7 +345,8 @@ class Roster:
         if learner.reported_at is not None:
             interval = max(now - learner.reported_at, 1e-9)
             learner.intervals.append(interval / event.num_steps)
-            recent, middle = sorted(learner.intervals), len(learner.intervals) // 2
+            recent = sorted(learner.intervals)
+            middle = len(learner.intervals) // 2
             if (step_s := (recent[middle] + recent[~middle]) / 2) != learner.step_s:
                 self._set_step(learner, step_s)
             rate = event.num_tokens / interval
@@ -358,7 +359,8 @@ class Roster:
         learner.local_step = event.local_step
         learner.num_tokens = countable(learner.num_tokens + event.num_tokens)
         if (per_step := event.num_tokens / event.num_steps) > learner.most_tokens_per_step:
-            learner.most_tokens_per_step, self._least_rate = per_step, None
+            learner.most_tokens_per_step = per_step
+            self._least_rate = None
         if event.known_global_steps:
             learner.known_global_steps = event.known_global_steps
         if event.loss is not None:

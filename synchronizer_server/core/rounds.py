@@ -133,7 +133,8 @@ class Pending:
         if self.held_for:
             self.held_s += now - self.held_since
             self.progressed_at = self.staging_since = now
-        self.held_for, self.held_since = cause, now
+        self.held_for = cause
+        self.held_since = now
 
 
 @dataclass(slots=True, kw_only=True)

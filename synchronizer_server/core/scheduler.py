@@ -181,7 +181,8 @@ class Scheduler:
     def _is_any_absent(self, round_: Round) -> bool:
         # Called after every report. Resuming the search makes a round cost M instead of M^2.
         learners = self.state.roster.taking_part()
-        at, count = self._absent_at, len(learners)
+        at = self._absent_at
+        count = len(learners)
         awaits_joining = self.awaits_joining(round_)
         for _ in learners:
             x = learners[at % count]
@@ -293,11 +294,13 @@ class Scheduler:
         state = self.state
         live = [x.learner_id for x in state.roster.taking_part()]
         round_.live = tuple(sorted({*live, *round_.live}) if round_.is_overdue else live)
-        step, fragment = round_.global_step, round_.fragment
+        step = round_.global_step
+        fragment = round_.fragment
         limits_s = {s: state.pace.push_limit_s(s) for s in {x.transfer_s for x in candidates}}
         turns_s = state.links.limits_s(spared, state.rounds, now)
         for learner in candidates:
-            name, incarnation = learner.learner_id, learner.incarnation
+            name = learner.learner_id
+            incarnation = learner.incarnation
             limit_s = usual_s = limits_s[learner.transfer_s]
             if name in spared:
                 if name not in turns_s:
@@ -381,6 +384,10 @@ class Scheduler:
             self.pushes.take_back(round_)
             if round_.state is RoundState.MERGING:
                 round_.move(RoundInput.SUM_LOST)
+
+    def on_damping_skipped(self, global_step: int) -> None:
+        """Records that a round's merged gradient is not scaled after all."""
+        self._in_flight(global_step).damping = 1.0
 
     def on_merged(self, event: RoundMerged) -> None:
         """Records the result of a round's outer step."""

@@ -62,12 +62,6 @@ class SynchronizerCore:
         self._is_plain = False
         self._is_overdue = False
 
-    def fix_layout(self, num_fragments: int) -> None:
-        """Sets the number of fragments, P, once the first learner has supplied the model."""
-        assert self.state.num_fragments in {0, num_fragments}, "the layout of a run is fixed once"
-        self.state.num_fragments = num_fragments
-        self.state.pace.num_fragments = num_fragments
-
     def handle(self, event: ev.Event, now: float) -> list[Effect]:
         """Handles an event at time ``now`` and returns its effects, in order.
 
@@ -103,12 +97,16 @@ class SynchronizerCore:
         elif type(event) is ev.Heard:  # also the only traffic during a long wait
             self._mark_seen(event, now)
             is_calm = self.snapshots.pending is None
+        elif type(event) is ev.LayoutFixed:
+            self._on_layout_fixed(event)
+            return []  # It decides nothing, so a replay can supply it where an old tape lacks it.
         else:
             self._take_rare(event, now)
             is_calm = False
         if not is_calm or now >= self.next_deadline:
             self._advance(now)
-        effects, state.effects = state.effects, []
+        effects = state.effects
+        state.effects = []
         return effects
 
     def _advance(self, now: float) -> None:
@@ -234,6 +232,8 @@ class SynchronizerCore:
                 self._pushes.on_declined(event)
             case ev.PersistFailed():
                 self._persist_failed(event, now)
+            case ev.DampingSkipped():
+                self._scheduler.on_damping_skipped(event.global_step)
             case ev.SumLost():
                 self._scheduler.on_sum_lost(event.global_step)
             case ev.ShardsChanged():
@@ -253,8 +253,6 @@ class SynchronizerCore:
                 self.state.quorum = event.quorum
             case ev.RollBack():
                 self._roll_back(event)
-            case ev.LearnerDrained():
-                self._on_drained(event)
             case ev.SeedForbidden():
                 self._seeding.on_forbidden(event)
             case ev.DrainStarted():
@@ -263,13 +261,23 @@ class SynchronizerCore:
                 self._recoveries.take(event, now)
             case _ if isinstance(event, ev.SnapshotEvent):
                 self.snapshots.take(event, now)
-            case ev.LearnerJoined() | ev.StreamOpened() | ev.StreamClosed() | ev.LearnerLeft():
+            case _ if isinstance(event, ev.MembershipEvent):
                 self._membership(event, now)
+
+    def _on_layout_fixed(self, event: ev.LayoutFixed) -> None:
+        state = self.state
+        assert state.num_fragments in {0, event.num_fragments}, "the layout of a run is fixed once"
+        state.num_fragments = state.pace.num_fragments = event.num_fragments
+        state.settings = state.settings.resolved(event.strategy)
 
     def _membership(self, event: ev.MembershipEvent, now: float) -> None:
         match event:
             case ev.LearnerJoined():
                 self._on_joined(event, now)
+            case ev.IncarnationTaken():
+                self.state.roster.reserve_incarnation(event.learner_id, event.number)
+            case ev.LearnerDrained():
+                self._on_drained(event)
             case ev.StreamOpened():
                 learner = self.state.roster.current(event.learner_id, event.incarnation)
                 may_open = learner is not None and not learner.lease_lost

@@ -41,7 +41,9 @@ class Arrival:
     def __init__(
         self, key: PushKey, encoding: types_pb2.Encoding, on_progress: Callable[[int], None]
     ) -> None:
-        self.key, self.encoding, self._on_progress = key, encoding, on_progress
+        self.key = key
+        self.encoding = encoding
+        self._on_progress = on_progress
         self.transfers = [PendingPush(key, x) for x in encoding.parts or [encoding]]
         self.num_received = 0
         self.ended: asyncio.Future[DilocoError | None] = asyncio.Future()
@@ -121,7 +123,8 @@ class Arrivals:
         Raises:
             DilocoError: NOT_ASKED if the leader does not announce it within ``limit_s`` seconds.
         """
-        arrival, part = await self._wait_for(key, header, limit_s), header.part
+        arrival = await self._wait_for(key, header, limit_s)
+        part = header.part
         transfer = arrival.transfers[part]
         if transfer.answer.done():
             return _ARRIVED

@@ -53,7 +53,8 @@ class AutoCodecs:
     """
 
     def __init__(self, state: CoreState, size_of: Callable[[int], int]) -> None:
-        self._state, self._size_of = state, size_of
+        self._state = state
+        self._size_of = size_of
         is_used = AUTO in (state.settings.codec_up, state.settings.codec_down)
         self._choice = CodecChoice([measure_cost(x) for x in AUTO_CODECS] if is_used else [])
 

@@ -34,7 +34,8 @@ async def updates_for(
         DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one,
             MALFORMED for elements that are not whole slabs of ``own``.
     """
-    fragment, result = wanted.fragment, version_from(wanted.result)
+    fragment = wanted.fragment
+    result = version_from(wanted.result)
     check_span(wanted, own)
     held = version_from(wanted.held) if wanted.HasField("held") else None
     plan = history.plan(fragment, held) or [history.full(fragment)]

@@ -40,7 +40,7 @@ _DIVERGED: Final = (
 )
 
 
-class Staged(NamedTuple):
+class ValidatedGradient(NamedTuple):
     """A validated outer gradient.
 
     Attributes:
@@ -134,7 +134,9 @@ class Merger:
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
         self._pushes: dict[int, list[tuple[float, int]]] = {}
 
-    def decode(self, codec: str, payload: Payload, fragment: int) -> tuple[Staged, float]:
+    def decode(
+        self, codec: str, payload: Payload, fragment: int
+    ) -> tuple[ValidatedGradient, float]:
         """Validates an outer gradient. Changes no state.
 
         Returns:
@@ -145,9 +147,10 @@ class Merger:
         """
         vector, squares = self.measure(codec, payload, fragment)
         norms = self.norms(fragment, squares)
-        layout, size = get_codec(codec).format, len(vector)
+        layout = get_codec(codec).format
+        size = len(vector)
         sample = decode_sample(self.sample(vector, fragment), layout, 0, size, size)
-        return Staged(vector, norms, sample), self.check(norms)
+        return ValidatedGradient(vector, norms, sample), self.check(norms)
 
     def measure(self, codec: str, payload: Payload, fragment: int) -> tuple[Coded, Doubles]:
         """Returns the vector in a payload and its `Sum.squares`. Raises as `Codec.view`."""
@@ -156,7 +159,7 @@ class Merger:
 
     def squares(self, vector: Vector, fragment: int) -> Doubles:
         """Returns the `Sum.squares` of a push, or of this shard's range of it."""
-        return Sum(vector, units=self._merging(fragment)[0]).squares()
+        return Sum(vector, units=self._units_and_method(fragment)[0]).squares()
 
     def sample(self, vector: Coded, fragment: int) -> bytes:
         """Returns `sample_of` a push, or of this shard's range of it."""
@@ -165,7 +168,7 @@ class Merger:
 
     def norms(self, fragment: int, squares: Doubles) -> Doubles:
         """Returns the norms of a push's units from the squares of the whole push."""
-        return self._merging(fragment)[0].norms(squares)
+        return self._units_and_method(fragment)[0].norms(squares)
 
     def norms_from(self, fragment: int, squares: bytes) -> Doubles:
         """Like `norms`, for the squares in a message. Raises DilocoError MALFORMED."""
@@ -202,7 +205,7 @@ class Merger:
         self,
         global_step: int,
         fragment: int,
-        staged: Staged,
+        staged: ValidatedGradient,
         weight: float,
         *,
         shift: Vector | None = None,
@@ -222,16 +225,16 @@ class Merger:
             age: see `age_of`.
         """
         locally(
-            self.adding(
+            self.add_collectively(
                 global_step, fragment, staged, weight, shift=shift, momentum=momentum, age=age
             )
         )
 
-    def adding(
+    def add_collectively(
         self,
         global_step: int,
         fragment: int,
-        staged: Staged,
+        staged: ValidatedGradient,
         weight: float,
         *,
         shift: Vector | None,
@@ -239,10 +242,11 @@ class Merger:
         age: int = 0,
     ) -> Measuring[None]:
         """Computes `add`."""
-        units, method = self._merging(fragment)
+        units, method = self._units_and_method(fragment)
         if shift is not None:
-            staged = Staged(Sum(staged.vector, shift).dense())
-        optimizer, vector = self._optimizer(fragment), staged.vector
+            staged = ValidatedGradient(Sum(staged.vector, shift).dense())
+        optimizer = self._optimizer(fragment)
+        vector = staged.vector
         momentum = memory.zeros(len(vector), np.float32) if momentum is None else momentum.view()
         momentum.flags.writeable = False
         push = yield from measured(optimizer.push(Push(vector, weight, age), momentum))
@@ -264,7 +268,7 @@ class Merger:
         norms: Sequence[Doubles],
     ) -> Sum:
         """Returns `sum_of` pushes on the newest base, or of this shard's range of them."""
-        return sum_of(vectors, weights, norms, *self._merging(fragment))
+        return sum_of(vectors, weights, norms, *self._units_and_method(fragment))
 
     def add_site_sum(
         self, global_step: int, fragment: int, vector: Vector, summands: Summands
@@ -277,15 +281,15 @@ class Merger:
 
     def _accumulator(self, global_step: int, fragment: int) -> Accumulator:
         if global_step not in self._sums:
-            total = Accumulator(*self._merging(fragment))
+            total = Accumulator(*self._units_and_method(fragment))
             self._sums[global_step] = self._optimizer_in(global_step, fragment), total
         return self._sums[global_step][1]
 
     def take_sum(self, global_step: int, damping: float = 1.0) -> Sum:
         """Removes the sum of a round, damps it, and returns `OuterOptimizer.merged` of that."""
-        return locally(self.taking_sum(global_step, damping))
+        return locally(self.take_sum_collectively(global_step, damping))
 
-    def taking_sum(self, global_step: int, damping: float) -> Measuring[Sum]:
+    def take_sum_collectively(self, global_step: int, damping: float) -> Measuring[Sum]:
         """Computes `take_sum`."""
         optimizer, total = self._sums.pop(global_step)
         gradient = yield from total.summing(damping)
@@ -337,7 +341,8 @@ class Merger:
             logger.error(_DIVERGED, global_step)
         elif (stopped := after.stopped(state, spans)) is not after:
             return self._whole(global_step, fragment, stopped)
-        result, size = Version(self._term, global_step, after.digest()), len(after.published)
+        result = Version(self._term, global_step, after.digest())
+        size = len(after.published)
         update = Update(
             fragment=fragment,
             base=base,
@@ -367,7 +372,7 @@ class Merger:
         ends = (np.cumsum([0, *sizes]).clip(start, stop) - start).tolist()
         return [slice(*ends[i : i + 2]) for i in indices if i + 1 < len(ends)]
 
-    def _merging(self, fragment: int) -> tuple[Units, MergeMethod]:
+    def _units_and_method(self, fragment: int) -> tuple[Units, MergeMethod]:
         is_embedding = self._layout.fragments[fragment].role is Role.EMBEDDING
         if is_embedding or self._settings.merge == MergeMethod.AVERAGE:
             return self._units_of(fragment, Granularity.FRAGMENT), MergeMethod.AVERAGE
@@ -382,7 +387,8 @@ class Merger:
 
     def _optimizer(self, fragment: int) -> OuterOptimizer:
         if fragment not in self._optimizers:
-            run, pieces = self._settings, self._layout.fragments[fragment].pieces
+            run = self._settings
+            pieces = self._layout.fragments[fragment].pieces
             make = OuterOptimizer.named(run.outer_optimizer)
             self._optimizers[fragment] = make(run, pieces, *self._bounds(fragment))
         return self._optimizers[fragment]
@@ -398,7 +404,8 @@ class Merger:
         return type(usual)(self._settings, pieces, usual.start, usual.stop)
 
     def _take_rule(self, global_step: int, fragment: int) -> Rule | None:
-        optimizer, pushes = self._optimizer(fragment), self._pushes.pop(global_step, [])
+        optimizer = self._optimizer(fragment)
+        pushes = self._pushes.pop(global_step, [])
         if not optimizer.has_step():
             return None
         count = 1 + merges_between(0, global_step, self._layout.num_fragments)

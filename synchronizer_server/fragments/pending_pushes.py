@@ -13,7 +13,7 @@ from decoupled_diloco.kernels import Doubles, Floats
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import Event, PushKey
-from synchronizer_server.fragments.merger import Staged
+from synchronizer_server.fragments.merger import ValidatedGradient
 from synchronizer_server.merge.sums import Summands
 
 
@@ -42,7 +42,7 @@ class PendingPush:
     encoding: types_pb2.Encoding
     report: Callable[[Event], object] = lambda _: None
     stager: Stager | None = None
-    vector: Staged | None = None
+    vector: ValidatedGradient | None = None
     norms: Doubles | None = None
     sample: Floats | None = None
     summands: Summands | None = None

@@ -138,7 +138,8 @@ def check_ranges(header: pb.PushHeader, ranges: Sequence[Range], codec_name: str
         raise malformed(f"a push with {len(header.ranges)} ranges; its fragment has {len(ranges)}")
     for part, encoding in zip(ranges, header.ranges, strict=True):
         check_encoding(encoding, codec_name, header.fragment, part.num_elements)
-    whole, num_bytes = header.encoding, sum(x.payload_bytes for x in header.ranges)
+    whole = header.encoding
+    num_bytes = sum(x.payload_bytes for x in header.ranges)
     if num_bytes != whole.payload_bytes or any(x.codec != whole.codec for x in header.ranges):
         raise malformed("the ranges of a push do not add up to its encoding")
 
@@ -180,7 +181,8 @@ async def receive(
         async for request in requests:
             if transfer.answer.done() or transfer.streams != stream:
                 return
-            stager, chunk = transfer.stager, chunk_of(request)
+            stager = transfer.stager
+            chunk = chunk_of(request)
             assert stager is not None, "the stager exists until the push is answered"
             data = chunk.data  # every access copies
             if crosses_half(stager.num_received, len(data), transfer.encoding.payload_bytes):

@@ -138,7 +138,8 @@ class UpdateHistory:
             return
         history = self._histories[fragment]
         assert update.base == history.version, "updates follow one another"
-        history.version, history.state = update.result, state
+        history.version = update.result
+        history.state = state
         history.full = Update.full(fragment, update.result, state.published)
         history.digests.append((update.result, state.digests))
         history.chain.append(update)

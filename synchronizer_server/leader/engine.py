@@ -429,7 +429,8 @@ class Engine:
         assert transfer is not None, "only staged pushes are accepted"
         self.rounds.frozen.on_accepted(key, transfer.frozen)
         self.health.peers.on_accepted(key, transfer.sample)
-        base, age = None, 0
+        base = None
+        age = 0
         if effect.rebase:
             header = self.core.state.round(key.global_step)
             assert header is not None, "accepted into a round in flight"

@@ -322,10 +322,12 @@ class JoinHandler:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
         settings = engine.deps.settings.resolved(layout.strategy)
-        engine.deps.settings = engine.core.state.settings = settings
+        engine.deps.settings = settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
         engine.fragments.begin(description, layout)
-        engine.core.fix_layout(layout.num_fragments)
+        engine.handle(
+            ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=settings.strategy)
+        )
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",
             layout.num_parameters,
@@ -451,7 +453,7 @@ class JoinHandler:
                 return proposed
             if known == proposed:
                 return proposed
-            state.roster.is_taken(learner_id, known.number)
+            self._engine.handle(ev.IncarnationTaken(learner_id=learner_id, number=known.number))
 
 
 def _read_tensors(request: pb.JoinRequest) -> tuple[list[TensorSpec], list[FrozenTensor]]:

@@ -49,8 +49,10 @@ class LocalFragments:
     is_serving: Final = True
 
     def __init__(self, deps: Dependencies, spawn: Spawn, stripes: StripedPushes) -> None:
-        self._deps, self._spawn = deps, spawn
-        self._committer, self._updates = deps.committer, deps.committer.updates
+        self._deps = deps
+        self._spawn = spawn
+        self._committer = deps.committer
+        self._updates = deps.committer.updates
         self._targets: dict[int, dict[Version, Floats]] = {}
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
@@ -99,12 +101,15 @@ class LocalFragments:
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
-        key, codec = transfer.key, transfer.encoding.codec
+        key = transfer.key
+        codec = transfer.encoding.codec
         decode = partial(self._committer.merger.decode, codec, payload, key.fragment)
         vector, norm = await self._deps.tensors_runner.submit(decode)
         # If the push was answered during decoding, its key may already belong to a later push.
         if not transfer.answer.done():
-            transfer.vector, transfer.norms, transfer.sample = vector, vector.norms, vector.sample
+            transfer.vector = vector
+            transfer.norms = vector.norms
+            transfer.sample = vector.sample
             transfer.report(ev.PushStaged(key=key, norm=norm))
 
     def forget(self, transfer: PendingPush) -> None:
@@ -120,7 +125,8 @@ class LocalFragments:
         age: int,
     ) -> None:
         """See `Fragments`."""
-        (_, _, global_step, fragment), vector = transfer.key, transfer.vector
+        (_, _, global_step, fragment) = transfer.key
+        vector = transfer.vector
         assert vector is not None, "a staged push is decoded"
         state = self._updates.state(fragment)
         update = None if base is None else update_from(self._updates, fragment, base)
@@ -160,7 +166,8 @@ class LocalFragments:
         frozen: Sequence[int],
     ) -> Merged:
         """See `Fragments`."""
-        base, state = self._updates.version(fragment), self._updates.state(fragment)
+        base = self._updates.version(fragment)
+        state = self._updates.state(fragment)
         merger = self._committer.merger
         return await self._deps.tensors_runner.submit(
             lambda: merger.merge(
@@ -220,7 +227,8 @@ class LocalFragments:
             if updates.version(fragment).may_equal(held):
                 await self._compute_digest(fragment, DigestKind.of(held.digest))
             held = updates.resolve(fragment, held)
-        plan, full = updates.plan(fragment, held), updates.full(fragment)
+        plan = updates.plan(fragment, held)
+        full = updates.full(fragment)
         if kind is DigestKind.XXH3 or not plan:
             return [(x, x.result) for x in plan]
         digest = await self._compute_digest(fragment, kind)
@@ -240,7 +248,8 @@ class LocalFragments:
         self, request: pb.WatchRequest, stripes: WatchStripes
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """See `Fragments`."""
-        wanted, runner = request.range, self._committer.digest_runner
+        wanted = request.range
+        runner = self._committer.digest_runner
         if wanted.shard:
             raise malformed(_NO_SHARDS)
         if wanted.fragment >= self._updates.num_fragments:

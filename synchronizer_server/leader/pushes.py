@@ -162,14 +162,16 @@ async def _stage(
         transfer.stager = transfer.stager or stager_for(transfer.encoding)
     if header.offset_bytes != transfer.stager.num_bytes:
         return False
-    stager, began = transfer.stager, engine.deps.clock()
+    stager = transfer.stager
+    began = engine.deps.clock()
     num_before = stager.num_received
     try:
         streams = engine.striped_pushes.receiving(transfer.key, header, stager, requests)
         with streams as (chunks, is_striped):
             is_newest = await receive(transfer, chunks, progressed, in_any_order=is_striped)
     finally:  # abandoned pushes are measured too, since they reveal a link that became slow
-        num_bytes, seconds = stager.num_received - num_before, engine.deps.clock() - began
+        num_bytes = stager.num_received - num_before
+        seconds = engine.deps.clock() - began
         engine.rounds.codecs.observe(transfer.key.learner_id, num_bytes, seconds)
     if transfer.answer.done():
         return True
@@ -183,7 +185,8 @@ async def _stage(
 
 def _check_encoding(engine: Engine, transfer: PendingPush) -> None:
     assert engine.layout is not None, "the core checked the fragment"
-    fragment, codec_name = transfer.key.fragment, engine.deps.settings.codec_up
+    fragment = transfer.key.fragment
+    codec_name = engine.deps.settings.codec_up
     size = engine.layout.fragments[fragment].num_elements
     check_encoding(transfer.encoding, codec_name, fragment, size)
 
@@ -247,7 +250,8 @@ async def _seed_payload(
 ) -> memoryview:
     stager = stager_for(header.encoding)
     with engine.striped_pushes.receiving(key, header, stager, requests) as (chunks, is_striped):
-        iterator, limit_s = aiter(chunks), engine.deps.settings.push_timeout_s
+        iterator = aiter(chunks)
+        limit_s = engine.deps.settings.push_timeout_s
         while (request := await read_within(iterator, limit_s)) is not None:
             chunk = chunk_of(request)
             (stager.place if is_striped else stager.add)(chunk.offset_bytes, chunk.data)

@@ -64,11 +64,14 @@ class RoundWork:
         self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
         self._has_warned = False
-        self.codecs, self.frozen = codecs, FrozenPieces()
+        self.codecs = codecs
+        self.frozen = FrozenPieces()
 
     async def merge(self, effect: fx.MergeRound) -> None:
         """Computes the result of a full round."""
-        committer, step, target = self._deps.committer, effect.global_step, effect.roll_back_to
+        committer = self._deps.committer
+        step = effect.global_step
+        target = effect.roll_back_to
         self._timings.record_grace(self._deps.core.state.round(step))
         began = self._deps.clock()
         if target is not None:
@@ -82,10 +85,12 @@ class RoundWork:
         self._handle(ev.RoundMerged(global_step=step, version=merged.update.result))
 
     async def _step(self, effect: fx.MergeRound) -> Merged | None:
-        step, chosen = effect.global_step, self.codecs.down(effect.fragment)
+        step = effect.global_step
+        chosen = self.codecs.down(effect.fragment)
         if chosen and self._deps.tape is not None:
             self._deps.tape.encoded(step, None, chosen)
-        compress, damping = self.codecs.compresses(chosen), self._damping(step)
+        compress = self.codecs.compresses(chosen)
+        damping = self._damping(step)
         frozen = self._frozen_in(step)
         if self._deps.tape is not None:
             self._deps.tape.frozen(step, frozen)
@@ -114,7 +119,7 @@ class RoundWork:
             action = f"its outer gradient is scaled by {round_.damping:.2f}"
         else:
             # A fragment is damped as a whole or not at all, or its tape would not replay.
-            round_.damping = 1.0
+            self._handle(ev.DampingSkipped(global_step=global_step))
             action = "the loss may rise, because a shard is too old to damp it; upgrade the shards"
         if global_step > self._quiet_until:
             log = logger.info if round_.damping < 1 else logger.warning
@@ -128,7 +133,8 @@ class RoundWork:
         Raises:
             DilocoError: STORE_REMOVED if the store is gone and an in-sync standby can take over.
         """
-        step, clock = effect.summary.global_step, self._deps.clock
+        step = effect.summary.global_step
+        clock = self._deps.clock
         reach(FaultPoint.BEFORE_PERSIST)
         began = clock()
         write_tape = None if self._deps.tape is None else self._deps.tape.cut()

@@ -36,7 +36,8 @@ async def stage_ranges(
 
 def stage_arrival(engine: Engine, transfer: PendingPush, encoding: types_pb2.Encoding) -> None:
     """Expects the payload of a push that has its room at a leader without shards."""
-    arrivals, key = engine.fragments.arrivals, transfer.key
+    arrivals = engine.fragments.arrivals
+    key = transfer.key
     transfer.streams += 1
     if transfer.answer.done() or transfer.streams > 1:
         return
@@ -66,7 +67,9 @@ def stage_arrival(engine: Engine, transfer: PendingPush, encoding: types_pb2.Enc
 async def _stage_at_shards(
     engine: Engine, transfer: PendingPush, encodings: Sequence[types_pb2.Encoding]
 ) -> None:
-    began, key, num_bytes = engine.deps.clock(), transfer.key, transfer.encoding.payload_bytes
+    began = engine.deps.clock()
+    key = transfer.key
+    num_bytes = transfer.encoding.payload_bytes
 
     def progressed(staged_bytes: int) -> None:
         if transfer.answer.done():

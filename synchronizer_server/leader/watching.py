@@ -156,7 +156,8 @@ class _Watcher:
 
     async def update(self, fragment: int) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields a fragment's new updates, once the watcher is below its limit of bytes."""
-        engine, name = self._engine, self._learner_id or ""
+        engine = self._engine
+        name = self._learner_id or ""
         held = self._resolved(fragment)
         if held is None or not engine.core.state.lineage.retains(fragment, held):
             # Any slower, and the first whole fragment would be too old for updates by the last.
@@ -188,7 +189,8 @@ class _Watcher:
 
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
         """Returns the header for a version, if the watcher fetches that in calls of its own."""
-        engine, support = self._engine, self.support
+        engine = self._engine
+        support = self.support
         route = engine.sites.route(self._learner_id) if support.fetches_ranges else None
         addresses, max_parts = route or (engine.fragments.addresses, engine.fragments.max_parts)
         max_parts *= support.fetches_parts
@@ -199,9 +201,11 @@ class _Watcher:
         version = engine.updates.version(fragment)
         newest = engine.updates.newest_update(fragment)
         if newest is not None and newest.base == self._held.get(fragment):
-            num_bytes, codec = engine.fragments.update_bytes(newest), newest.codec
+            num_bytes = engine.fragments.update_bytes(newest)
+            codec = newest.codec
         else:
-            num_bytes, codec = 4 * engine.merger.num_elements(fragment), FULL_CODEC
+            num_bytes = 4 * engine.merger.num_elements(fragment)
+            codec = FULL_CODEC
         self._count(num_bytes, codec, is_relayed=route is not None)
         self._held[fragment] = version
         return pb.UpdateHeader(

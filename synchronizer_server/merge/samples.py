@@ -79,7 +79,8 @@ def compare(samples: Sequence[Floats]) -> list[Bearing]:
     for sample, norm in zip(samples, norms, strict=True):
         total += sample.astype(np.float64) * (1 / norm)
     own = [float(x @ total) / norm - 1 for x, norm in zip(samples, norms, strict=True)]
-    num_peers, both_ways = len(samples) - 1, sum(own)
+    num_peers = len(samples) - 1
+    both_ways = sum(own)
     num_pairs = max(num_peers * (num_peers - 1), 1)
     return [
         Bearing(norm, x / num_peers, (both_ways - 2 * x) / num_pairs)

@@ -31,7 +31,8 @@ class Summands(NamedTuple):
     @classmethod
     def of(cls, weights: Sequence[float], norms: Sequence[Doubles]) -> Self:
         """Takes each push's weight, and the norms of its units."""
-        total, mean = math.fsum(weights), np.zeros_like(norms[0])
+        total = math.fsum(weights)
+        mean = np.zeros_like(norms[0])
         for weight, own in zip(weights, norms, strict=True):
             mean += weight / total * own
         return cls(tuple(weights), mean)

@@ -325,7 +325,7 @@ class Guard(grpc.aio.ServerInterceptor):
                 asyncio.timeout(self._left_s(call)) as deadline,
             ):
                 async for message in messages:
-                    error = await self._why_not_sent(call, context, message)
+                    error = await self._try_send(call, context, message)
                     if error is not None:
                         break
                 message = None
@@ -338,9 +338,8 @@ class Guard(grpc.aio.ServerInterceptor):
             with contextlib.suppress(grpc.aio.InternalError):  # the peer has disconnected
                 await refuse(context, error)
 
-    async def _why_not_sent(
-        self, call: _Call, context: Context, message: object
-    ) -> DilocoError | None:
+    async def _try_send(self, call: _Call, context: Context, message: object) -> DilocoError | None:
+        """Sends a message. Returns the error that ends the stream, or None."""
         limit_s = self._limits.bounds.stream_timeout_s
         try:
             self._check_still(call)

@@ -76,7 +76,8 @@ async def _read(
 
 
 def _event(stream: ReportStream, request: pb.ReportRequest) -> ev.Event:
-    learner_id, incarnation = stream.learner_id, stream.incarnation
+    learner_id = stream.learner_id
+    incarnation = stream.incarnation
     match request.WhichOneof("kind"):
         case "inner_step":
             return _step(learner_id, incarnation, request.inner_step)

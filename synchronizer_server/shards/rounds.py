@@ -24,7 +24,7 @@ from decoupled_diloco.storage.range_files import Position
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.events import PushKey
-from synchronizer_server.fragments.merger import Merged, Merger, Staged
+from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.inbox import Inbox
@@ -91,10 +91,10 @@ class Rounds:
                 summands = _summands(order, len(norms))
                 self._merger.add_site_sum(global_step, fragment, vector, summands)
                 return
-            yield from self._merger.adding(
+            yield from self._merger.add_collectively(
                 global_step,
                 fragment,
-                Staged(vector, norms),
+                ValidatedGradient(vector, norms),
                 order.weight,
                 shift=shift() if shift else None,
                 momentum=momentum,
@@ -160,7 +160,7 @@ class Rounds:
         global_step, fragment = order.global_step, order.fragment
         gradient: Floats | Sum | None = None
         if order.WhichOneof("source") is None:
-            summing = self._merger.taking_sum(global_step, order.damping or 1.0)
+            summing = self._merger.take_sum_collectively(global_step, order.damping or 1.0)
             gradient = await self._compute(global_step, summing)
         state, version = self._ranges.state(fragment), self._ranges.version(fragment)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +25,7 @@ PICKLING_IN_MULTIPROCESSING = {
     *("Process", "spawn", "start_processes", "get_context", "Manager"),
     *("Queue", "SimpleQueue", "JoinableQueue", "recv"),
 }
+OWNED_STATE = re.compile(r"(exchange(\.counts)?\.\w+|core\.state\..+|\bround_\.\w+)$")
 
 
 def files(*folders: str) -> list[Path]:
@@ -75,6 +77,14 @@ def process_pools(text: str) -> list[str]:
     return sorted(names & banned)
 
 
+def foreign_writes(text: str) -> Iterator[str]:
+    """Finds assignments to the fields of the learner's `Exchange` or of the leader's core."""
+    for node in ast.walk(parsed(text)):
+        is_write = isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if is_write and OWNED_STATE.search(target := ast.unparse(node)):
+            yield target
+
+
 def offenders(check, paths: list[Path]) -> str:
     return "\n".join(
         f"{path.relative_to(ROOT)}: {what}" for path in paths for what in check(path.read_text())
@@ -89,6 +99,19 @@ def test_functions_are_short():
 def test_an_overlong_function_is_caught():
     long_function = "def f():\n" + "    pass\n" * MAX_FUNCTION_LINES
     assert list(too_long(long_function)) == ["function f of 61 lines"]
+
+
+def test_shared_state_has_one_writer():
+    shell = (f"synchronizer_server/{name}" for name in ("leader", "node", "service"))
+    found = offenders(foreign_writes, files("learner_client", *shell))
+    assert not found, f"add a method to Exchange, or an event to the core:\n{found}"
+
+
+@pytest.mark.parametrize(
+    "text", ["a, self._exchange.b = 1, 2", "exchange.counts.n += 1", "engine.core.state.quorum = 1"]
+)
+def test_a_second_writer_is_caught(text):
+    assert list(foreign_writes(text))
 
 
 def test_nothing_loads_a_pickle_or_runs_data():

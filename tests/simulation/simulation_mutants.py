@@ -323,7 +323,7 @@ SHARD_MUTANTS = (
            "responses = [checked(await next(iter(self.results.values())))] * len(self.ranges)",
            also=((f"{SHARDS}.announcing", "decode_sample(x.sample,", 'decode_sample(b"",'),
                  (MERGER, "[0].norms(squares)", "[0].norms(np.resize(squares, "
-                  "len(self._merging(fragment)[0]._unit_of)))"))),
+                  "len(self._units_and_method(fragment)[0]._unit_of)))"))),
     Mutant("squares_are_joined_in_order_of_arrival", GROUP,
            "parts[x.shard] for x in ranges)", "parts.values())"),
     Mutant("a_step_is_skipped_on_one_shard_only", GROUP,

@@ -142,9 +142,9 @@ async def disturbed(folder, **run):
             patch.setattr(exchange._pending, "take", list)  # its updates are late
             await bench.run(4)
         await bench.run(4)
-        exchange.leases_lost()
+        exchange.on_leases_lost()
         await bench.run(3)
-        exchange.granted(dataclasses.replace(exchange.grant, local_step=40))
+        exchange.on_joined(dataclasses.replace(exchange.grant, local_step=40))
         bench.engine.handle(ev.RollBack(fragment=1, reason="a test"))
         await bench.run(5)
         saved = bench.learners["b"].state_dict()

@@ -42,7 +42,7 @@ def pull(fragment: int) -> PullRequest:
 def make_exchange() -> Exchange:
     exchange = Exchange("learner-0")
     exchange.begin(LearnerCore(num_fragments=4, overlap=1), LAYOUT, {})
-    exchange.granted(
+    exchange.on_joined(
         Grant(
             incarnation=Incarnation(1, 1),
             term=1,
@@ -56,18 +56,18 @@ def make_exchange() -> Exchange:
     for fragment in range(4):
         exchange.offer(update(fragment, 0, fragment))
     for item in exchange.take_updates():
-        exchange.applied(item)
+        exchange.on_update_applied(item)
     return exchange
 
 
 def step(exchange: Exchange, value: float) -> None:
     """One boundary; every copy that is due gets ``value``."""
     for item in exchange.count(1):
-        exchange.applied(item)
+        exchange.on_update_applied(item)
     captures = exchange.to_copy()
     for capture in captures:
         capture.vector.fill_(value)
-    exchange.copied(captures)
+    exchange.offer_copies(captures)
 
 
 def test_a_copy_that_is_being_read_is_never_written():
@@ -143,11 +143,11 @@ def test_an_update_that_changes_nothing_still_moves_the_version():
 
 def test_a_failure_ends_the_wait_for_the_initial_parameters():
     exchange = Exchange("learner-0")
-    exchange.failed(DilocoError(Reason.NO_SHARD_LEFT, "full"))
+    exchange.fail(DilocoError(Reason.NO_SHARD_LEFT, "full"))
     with pytest.raises(DilocoError, match="full"):
         exchange.synced.result(0)
     ended = Exchange("learner-1")
-    ended.ended()
+    ended.on_worker_ended()
     with pytest.raises(DilocoError, match=r"^UNAVAILABLE.*ended.*parameters"):
         ended.synced.result(0)
 
@@ -158,12 +158,12 @@ def test_missing_synchronizer_is_a_warning_only_after_the_start(then, caplog, mo
     now = [0.0]
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
     exchange, away = Exchange("a"), DilocoError(Reason.UNAVAILABLE, "connection refused")
-    exchange.lost(away)
+    exchange.on_disconnected(away)
     assert [record.levelname for record in caplog.records] == ["INFO"]
     if then == "it was connected":
-        exchange.connected()
+        exchange.on_connected()
     else:
         now[0] = 31.0
-    exchange.lost(away)
-    exchange.lost(away)
+    exchange.on_disconnected(away)
+    exchange.on_disconnected(away)
     assert [record.levelname for record in caplog.records].count("WARNING") == 1

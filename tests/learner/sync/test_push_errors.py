@@ -22,7 +22,7 @@ def warnings_of(caplog):
 async def push(service, learner, model, global_step):
     """Trains a step, pulls a fragment, ends the round and waits until the push has ended."""
     num_steps, num_pushes = len(service.steps), sum(learner.status.pushes.values())
-    learner._session.exchange.scheduled(global_step - 1, (global_step % 4,))
+    learner._session.exchange.on_schedule(global_step - 1, (global_step % 4,))
     train(model)
     learner.step(num_tokens=1)
     await until(lambda: len(service.steps) > num_steps)

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.asyncio
 async def push(service, learner, model, global_step: int) -> None:
     """Trains a step, and has fragment 1 pulled and answered."""
     before = sum(learner.status.pushes.values())
-    learner._session.exchange.scheduled(global_step - 1, (1,))
+    learner._session.exchange.on_schedule(global_step - 1, (1,))
     train(model)
     learner.step(num_tokens=4)
     await until(lambda: service.steps)
@@ -102,7 +102,7 @@ async def test_a_push_outlasts_the_timeout_until_its_round_is_over(report_after_
     service, model = ScriptedSynchronizer(settings), make_model()
     async with make_learner(service, model, runtime=Runtime(has_threads=False)) as learner:
         service.hold_pushes = True
-        learner._session.exchange.scheduled(0, (1,))
+        learner._session.exchange.on_schedule(0, (1,))
         train(model)
         learner.step(num_tokens=4)
         await until(lambda: service.steps)

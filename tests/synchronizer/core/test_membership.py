@@ -256,11 +256,11 @@ def test_a_free_shard_is_found_between_those_that_a_record_knows():
 
 def test_the_layout_may_come_with_the_first_learner():
     core = SynchronizerCore(settings(), term=1)
-    core.fix_layout(3)
-    core.fix_layout(3)
+    core.handle(ev.LayoutFixed(num_fragments=3, strategy="balanced"), 0.0)
+    core.handle(ev.LayoutFixed(num_fragments=3, strategy="balanced"), 0.0)
     assert core.state.num_fragments == core.state.pace.num_fragments == 3
     with pytest.raises(AssertionError, match="fixed once"):
-        core.fix_layout(4)
+        core.handle(ev.LayoutFixed(num_fragments=4, strategy="balanced"), 0.0)
 
 
 # -- drain and end ------------------------------------------------------------------------------

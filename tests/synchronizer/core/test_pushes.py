@@ -8,7 +8,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.lineage import Lineage, Place
+from synchronizer_server.core.lineage import Ancestry, Lineage
 from tests.support.core.script import ACTIONS, Script, answers, only, settings
 
 FOREIGN = Version(1, 3, b"?" * 32)
@@ -305,24 +305,24 @@ def v(t: int, term: int = 1, mark: str = "") -> Version:
 @pytest.mark.parametrize(
     ("version", "place"),
     [
-        (v(12), Place.CURRENT),
-        (v(12, term=7), Place.CURRENT),
-        (v(8), Place.RETAINED),
-        (v(4), Place.RETAINED),
-        (v(0), Place.STALE),
-        (v(5), Place.STALE),
-        (v(12, mark="x"), Place.FOREIGN),
-        (v(8, mark="x"), Place.FOREIGN),
-        (v(16), Place.FOREIGN),
-        (v(2, term=2), Place.FOREIGN),
-        (v(0, mark="12"), Place.STALE),
+        (v(12), Ancestry.CURRENT),
+        (v(12, term=7), Ancestry.CURRENT),
+        (v(8), Ancestry.RETAINED),
+        (v(4), Ancestry.RETAINED),
+        (v(0), Ancestry.STALE),
+        (v(5), Ancestry.STALE),
+        (v(12, mark="x"), Ancestry.FOREIGN),
+        (v(8, mark="x"), Ancestry.FOREIGN),
+        (v(16), Ancestry.FOREIGN),
+        (v(2, term=2), Ancestry.FOREIGN),
+        (v(0, mark="12"), Ancestry.STALE),
     ],
 )
 def test_version_is_classified_against_the_lineage(version, place):
     lineage = Lineage([v(0)], 2)
     for t in (4, 8, 12):
         lineage.advance(0, v(t))
-    assert lineage.place(0, version) is place
+    assert lineage.ancestry_of(0, version) is place
     assert lineage.current(0) == v(12)
 
 

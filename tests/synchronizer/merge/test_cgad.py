@@ -14,7 +14,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import fragment_files as files
 from decoupled_diloco.values.versions import SLAB, Version
 from learner_client.train.optimizer import UncompiledAdamW
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
 SIZE, RATE = SLAB + 9, 0.01
 RUN = RunSettings(
@@ -30,7 +30,7 @@ def merge(state, count, *pushes, run=RUN):
     """Takes merge number ``count`` of fragment 0. A push is a vector, a weight and an age."""
     merger = Merger(LAYOUT, run, 1)
     for vector, weight, age in pushes:
-        merger.add(3 * count, 0, Staged(vector), weight, age=age)
+        merger.add(3 * count, 0, ValidatedGradient(vector), weight, age=age)
     return merger.merge(3 * count, 0, Version(1, 3 * count - 3, state.digest()), state)
 
 

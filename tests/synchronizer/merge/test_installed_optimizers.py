@@ -19,7 +19,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Version
 from diloco_fleet.replay.run import replay
 from synchronizer_server.capacity import costs
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 from synchronizer_server.store.stored_settings import stored_settings
 from synchronizer_server.tape.reader import Tape
 from tests.fleet.replay.test_recorded import Toy, disturbed
@@ -80,7 +80,7 @@ def merges(name, count=1, frozen=()):
     tensors = [TensorSpec(name=x, shape=(4,), dtype="float32") for x in "abcd"]
     merger, state = Merger(layout_in(run, tensors), run, 1), FragmentState.seeded(np.ones(8, "f"))
     for step in range(1, 2 * count, 2):
-        merger.add(step, 1, Staged(np.ones(8, "f")), 1.0, momentum=state.momentum)
+        merger.add(step, 1, ValidatedGradient(np.ones(8, "f")), 1.0, momentum=state.momentum)
         merged = merger.merge(step, 1, Version(1, 0, state.digest()), state, frozen=frozen)
         state = merged.state
     return merged

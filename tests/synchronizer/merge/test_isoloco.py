@@ -9,7 +9,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.outer.optimizers.isoloco import Tiling, flatten
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
 
 def pieces_of(*shapes):
@@ -94,7 +94,7 @@ def test_the_log_holds_the_flattened_gradient_for_a_nesterov_step():
     tensors = [TensorSpec(name=x, shape=(20, 8), dtype="float32") for x in "abc"]
     merger, push = Merger(layout_in(run, tensors), run, 1), normal(20, 8)
     state = FragmentState.seeded(normal(160))
-    merger.add(1, 1, Staged(push.ravel()), 1.0)
+    merger.add(1, 1, ValidatedGradient(push.ravel()), 1.0)
     merged = merger.merge(1, 1, Version(1, 0, state.digest()), state)
     expected = np.hstack([by_svd(x) for x in np.hsplit(push, 2)]).ravel()
     logged = np.frombuffer(merged.entry.step.gradient, np.float32)
@@ -124,7 +124,7 @@ def test_the_first_merges_do_not_flatten_the_matrices_of_the_vocabulary(merge, w
     merger, unchanged = Merger(layout, run, 1, warms_up=warms_up), set()
     for fragment in layout.fragments:
         step, push = 2 * merge - fragment.index, normal(fragment.num_elements)
-        merger.add(step, fragment.index, Staged(push), 1.0)
+        merger.add(step, fragment.index, ValidatedGradient(push), 1.0)
         errors = np.split(merger.take_sum(step).dense() - push, fragment.offsets[1:])
         pieces = zip(fragment.pieces, errors, strict=True)
         unchanged |= {piece.tensor for piece, error in pieces if abs(error).max() < 1e-5}

@@ -8,7 +8,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_files import LogEntry, checksum_of, encode_checkpoint
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.fragments.merger import Merger, Staged
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
 RELEASED = {
     "nesterov": "bc6a3e10b3e6feaee8c0889d3efcbdac",
@@ -37,7 +37,7 @@ def checksum_of_files(name):
     )
     for step in (1, 3, 5):
         for age in range(3):
-            push = Staged(vector(step + 7 * age))
+            push = ValidatedGradient(vector(step + 7 * age))
             merger.add(step, 1, push, 1.5 + age, momentum=state.momentum, age=age)
         base, gradient = Version(1, step - 1, state.digest()), merger.take_sum(step, 0.75)
         entry = merger.merge(step, 1, base, state, gradient=gradient).entry

@@ -16,7 +16,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB, Version
 from learner_client.sync.carrier import outer_gradient
-from synchronizer_server.fragments.merger import Merger, Staged, difference
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient, difference
 
 SHAPES = [(37,), (1, SLAB + 5), (71, 2051)]
 LAYOUT = build_layout(
@@ -77,8 +77,8 @@ def test_the_sum_of_payloads_is_that_of_whole_vectors(granularity):
     states.add(1, 0, stage(states, BASE, "bf16")[0], 1.5)
     states.add(1, 0, stage(states, LOCAL)[0], 0.7, shift=NOW)
     streamed = states.take_sum(1).dense()
-    states.add(1, 0, Staged(torch.from_numpy(BASE).bfloat16().float().numpy()), 1.5)
-    states.add(1, 0, Staged(LOCAL + NOW), 0.7)
+    states.add(1, 0, ValidatedGradient(torch.from_numpy(BASE).bfloat16().float().numpy()), 1.5)
+    states.add(1, 0, ValidatedGradient(LOCAL + NOW), 0.7)
     assert np.array_equal(streamed, states.take_sum(1).dense())
 
 

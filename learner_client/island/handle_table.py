@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Held:
+class HandleTable:
     """This rank's share of each value, by number.
 
     On rank 0, a `Handle`, or an object that describes the value, stands for it. The ranks keep
