@@ -320,6 +320,6 @@ volumes:
   no-data:
   redis:
   # With the default settings, a store holds about 41 bytes per parameter. Each snapshot adds about
-  # 27 to `run`. docs/deploy-kubernetes.md has the formulas.
+  # 27 to `run`. docs/sizing.md has the formulas.
   store-0:
   store-1:

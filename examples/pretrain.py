@@ -18,6 +18,7 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.utils.data import DataLoader, DistributedSampler
 
 from learner_client import Island, RunSettings
 
@@ -104,12 +105,11 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
 
     with Island(model, optimizer, tokens_per_step=args.batch * args.length, **options) as island:
         index, count = island.rank_shard
-        own = training[index::count]
-        generator = torch.Generator().manual_seed(island.seed(args.seed))
-        while not (island.finished or island.draining):
+        sampler = DistributedSampler(training, count, index, seed=args.seed)
+        loader = DataLoader(training, args.batch, sampler=sampler, drop_last=True)
+        for batch in island.batches(loader):
             for group in optimizer.param_groups:
                 group["lr"] = args.lr * schedule(island.progress)
-            batch = own[torch.randint(len(own), (args.batch,), generator=generator)]
             loss = model(batch.to(device).long())
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)

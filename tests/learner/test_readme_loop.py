@@ -70,11 +70,10 @@ def test_the_loops_of_the_reference_count_every_step(marker):
     assert names["learner"].local_step == 3
 
 
-@pytest.mark.parametrize("page", ["training-loop.md", "checkpoints.md"])
-def test_the_snapshot_example_constructs_a_learner(page, monkeypatch):
+def test_the_snapshot_example_constructs_a_learner(monkeypatch):
     monkeypatch.setenv("DILOCO_ADDRESS", "127.0.0.1:50051")
     monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
-    [block] = [x for x in blocks((ROOT / "docs" / page).read_text()) if "snapshots=" in x]
+    [block] = [x for x in blocks((ROOT / "docs/checkpoints.md").read_text()) if "snapshots=" in x]
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     descend(model, optimizer)

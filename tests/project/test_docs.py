@@ -29,7 +29,8 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "k8s").rglob("README.md")),
 ]
-MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES)
+MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES if path.stem != "commands")
+"""The text of all pages but the one that is generated from the commands themselves."""
 
 
 def test_the_diagram_is_drawn_from_the_table():

@@ -10,21 +10,44 @@ import pytest
 
 from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import Reason
+from learner_client.config.environment import ScriptSettings
 from scripts.docs_site import linked_files, menu
 from scripts.write_docs import (
+    COMMANDS,
     CONFIGURATION,
     NAMES,
+    PROGRAMS,
     REFERENCE,
     SECTIONS,
+    commands,
     configuration,
     meaning,
     names,
     reference,
+    walk,
 )
 
 
 def test_the_configuration_reference_is_current():
     assert CONFIGURATION.read_text(encoding="utf-8") == configuration(), "run make docs"
+
+
+def test_the_command_reference_is_current():
+    assert COMMANDS.read_text(encoding="utf-8") == commands(), "run make docs"
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_every_flag_is_listed_under_its_command(program):
+    sections = dict(x.split("\n", 1) for x in commands().split("\n## "))
+    for name, command in walk(program, PROGRAMS[program]):
+        flags = {x for option in command.params for x in option.opts if x.startswith("-")}
+        assert flags <= set(re.findall(r"`(-[\w-]+)`", sections[name])), name
+
+
+def test_every_variable_of_a_script_is_on_the_settings_page():
+    listed = {x.name for x in settings_of(SECTIONS["learner"])}
+    listed |= {x.lower() for x in re.findall(r"`DILOCO_(\w+)`", configuration())}
+    assert {x.name for x in settings_of(ScriptSettings)} <= listed
 
 
 def test_the_names_of_all_settings_are_current():
