@@ -10,67 +10,25 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import functools
 import importlib
 import inspect
-import logging
 import os
-import urllib.parse
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from pathlib import Path, PurePath
 from types import ModuleType
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import setting
-from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
-
-_LOG = logging.getLogger(__name__)
+from learner_client.integrations.unchanged import around, own_folder, splits_data, writable_folder
 
 _trained: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Settings:
-    split_data: bool = setting(True, "whether each learner takes a share of the script's data")
-
-
-def own_folder(folder: str | os.PathLike[str]) -> str:
-    """Returns this learner's subfolder of a path or URL, unless the path already lies in one."""
-    name = urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
-    is_own = not name or name in PurePath(folder).parts
-    return _writable(os.fspath(folder) if is_own else os.path.join(folder, name))
-
-
-def _writable(folder: str) -> str:
-    """Moves a folder from a read-only working directory, as in a container, to the run's."""
-    run_dir, path = os.environ.get(f"{ENV_PREFIX}RUN_DIR"), Path(os.path.abspath(folder))
-    if not run_dir or "://" in folder or not path.is_relative_to(Path.cwd()):
-        return folder
-    if os.access(next(filter(os.path.exists, (path, *path.parents))), os.W_OK):
-        return folder
-    moved = os.path.abspath(Path(run_dir, "outputs", path.relative_to(Path.cwd())))
-    _LOG.warning("%s is not writable, so the trainer writes to %s instead", path, moved)
-    return moved
-
-
-def splits_data() -> bool:
-    """Reads ``DILOCO_SPLIT_DATA``, which learners with data of their own set to false.
-
-    Raises:
-        UsageError: ``CONFIG_INVALID`` if the value is not a boolean.
-    """
-    given = {name: x for name, x in os.environ.items() if name == f"{ENV_PREFIX}SPLIT_DATA"}
-    return load_settings(_Settings, flags={}, environ=given).value.split_data
-
-
 def attach_training_arguments(module: ModuleType) -> None:
     """Separates ``output_dir``, before the script can search it for a checkpoint."""
 
-    @_around(module.TrainingArguments, "__post_init__")
+    @around(module.TrainingArguments, "__post_init__")
     def _(post_init: Callable[..., None], args: Any) -> None:
         post_init(args)
         if args.push_to_hub and args.hub_model_id is None:  # The folder names the repository.
@@ -81,7 +39,7 @@ def attach_training_arguments(module: ModuleType) -> None:
 def attach_hugging_face(module: ModuleType) -> None:
     """Gives a Hugging Face ``Trainer``, or a subclass such as TRL's, a callback while it trains."""
 
-    @_around(module.Trainer, "train")
+    @around(module.Trainer, "train")
     def _(train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         from learner_client.integrations.huggingface import DilocoCallback
 
@@ -91,7 +49,7 @@ def attach_hugging_face(module: ModuleType) -> None:
         with DilocoCallback(split_data=splits_data()) as diloco, diloco.added_to(trainer):
             return train(trainer, *args, **kwargs)
 
-    @_around(module.Trainer, "_save")
+    @around(module.Trainer, "_save")
     def _(
         save: Callable[..., None],
         trainer: Any,
@@ -101,7 +59,7 @@ def attach_hugging_face(module: ModuleType) -> None:
     ) -> None:
         # All learners write to a folder that the script names itself, and at the same moment.
         is_writer = trainer.args.should_save
-        output_dir = output_dir and _writable(os.fspath(output_dir))
+        output_dir = output_dir and writable_folder(os.fspath(output_dir))
         with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
             save(trainer, output_dir, *args, **kwargs)
 
@@ -115,7 +73,7 @@ def attach_lightning(package: ModuleType) -> None:
     _separate(package.loggers.TensorBoardLogger, "save_dir")
     tuners = package.callbacks.LearningRateFinder, package.callbacks.BatchSizeFinder
 
-    @_around(package.Trainer, "fit")
+    @around(package.Trainer, "fit")
     def _(fit: Callable[..., None], trainer: Any, model: Any, *args: Any, **kwargs: Any) -> None:
         name = package.__name__.partition(".")[0]
         callback = importlib.import_module(f"{__package__}.{name}").DilocoCallback
@@ -135,32 +93,17 @@ def attach_lightning(package: ModuleType) -> None:
 def attach_torchtitan(module: ModuleType) -> None:
     """Makes every config that torchtitan reads from the command line build a learner."""
 
-    @_around(module.ConfigManager, "parse_args")
+    @around(module.ConfigManager, "parse_args")
     def _(parse_args: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         from learner_client.integrations.torchtitan import as_learner
 
         return as_learner(parse_args(*args, **kwargs))
 
 
-def _around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Replaces a method with the decorated function, whose first argument is the original."""
-
-    def replace(wrapper: Callable[..., Any]) -> None:
-        original = getattr(owner, name)
-
-        @functools.wraps(original)
-        def method(*args: Any, **kwargs: Any) -> Any:
-            return wrapper(original, *args, **kwargs)
-
-        setattr(owner, name, method)
-
-    return replace
-
-
 def _separate(owner: type, argument: str, default: Callable[[], str | None] = lambda: None) -> None:
     """Replaces a constructor's folder by this learner's subfolder."""
 
-    @_around(owner, "__init__")
+    @around(owner, "__init__")
     def _(init: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         bound = inspect.signature(init).bind(*args, **kwargs)
         if folder := bound.arguments.get(argument) or default():

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import itertools
 import os
 import sys
@@ -28,10 +29,10 @@ from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.integrations.attaching import attach_torchtitan, own_folder, splits_data
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
+from learner_client.integrations.unchanged import around, own_folder, splits_data
 
 _MODEL: Final = "model"
 _LOADER: Final = "dataloader"
@@ -257,6 +258,16 @@ def _splitting_in_two_levels(index: int, count: int, num_shards: int) -> Iterato
             setattr(module, name, original)
 
 
-if __name__ == "__main__":
-    attach_torchtitan(torchtitan.config.manager)
+def main() -> None:
+    """Runs ``torchtitan.train`` with the command line's config, as a learner."""
+
+    @around(torchtitan.config.manager.ConfigManager, "parse_args")
+    def _(parse_args: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return as_learner(parse_args(*args, **kwargs))
+
     torchtitan.train.main()
+
+
+if __name__ == "__main__":
+    # The launcher's option imports this module by name. A second `FleetTrainer` would join twice.
+    importlib.import_module("learner_client.integrations.torchtitan").main()

@@ -12,6 +12,7 @@ import transformers
 
 from learner_client import Reason, UsageError
 from learner_client.integrations import attaching
+from learner_client.integrations.unchanged import own_folder
 from tests.extras.running import pythons
 from tests.extras.trainers import hf_trainer
 
@@ -59,7 +60,7 @@ def test_folders_leave_a_read_only_working_directory(given, expected, tmp_path, 
     monkeypatch.setenv("DILOCO_RUN_DIR", str(run_dir))
     monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
     monkeypatch.setattr("os.access", lambda path, _: path == run_dir)  # Modes do not bind root.
-    assert attaching.own_folder(given.format(tmp_path)) == expected.format(tmp_path)
+    assert own_folder(given.format(tmp_path)) == expected.format(tmp_path)
 
 
 @pytest.mark.release

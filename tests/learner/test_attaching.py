@@ -10,7 +10,7 @@ import pytest
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import INTEGRATIONS, LearnerSettings
-from learner_client.integrations.attaching import own_folder, splits_data
+from learner_client.integrations.unchanged import own_folder, splits_data
 from learner_client.launcher.environment import command_variables
 from learner_client.launcher.startup import sitecustomize
 

@@ -1,0 +1,68 @@
+"""Adapts an unchanged script from outside: its folders, its data and its library's methods."""
+
+# ruff: noqa: ANN401 - wrappers take whatever the library does
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import urllib.parse
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path, PurePath
+from typing import Any
+
+from decoupled_diloco.config.fields import setting
+from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
+
+_LOG = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Settings:
+    split_data: bool = setting(True, "whether each learner takes a share of the script's data")
+
+
+def own_folder(folder: str | os.PathLike[str]) -> str:
+    """Returns this learner's subfolder of a path or URL, unless the path already lies in one."""
+    name = urllib.parse.quote(os.environ.get(f"{ENV_PREFIX}LEARNER_ID", ""), safe="")
+    is_own = not name or name in PurePath(folder).parts
+    return writable_folder(os.fspath(folder) if is_own else os.path.join(folder, name))
+
+
+def writable_folder(folder: str) -> str:
+    """Moves a folder from a read-only working directory, as in a container, to the run's."""
+    run_dir, path = os.environ.get(f"{ENV_PREFIX}RUN_DIR"), Path(os.path.abspath(folder))
+    if not run_dir or "://" in folder or not path.is_relative_to(Path.cwd()):
+        return folder
+    if os.access(next(filter(os.path.exists, (path, *path.parents))), os.W_OK):
+        return folder
+    moved = os.path.abspath(Path(run_dir, "outputs", path.relative_to(Path.cwd())))
+    _LOG.warning("%s is not writable, so the trainer writes to %s instead", path, moved)
+    return moved
+
+
+def splits_data() -> bool:
+    """Reads ``DILOCO_SPLIT_DATA``, which learners with data of their own set to false.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` if the value is not a boolean.
+    """
+    given = {name: x for name, x in os.environ.items() if name == f"{ENV_PREFIX}SPLIT_DATA"}
+    return load_settings(_Settings, flags={}, environ=given).value.split_data
+
+
+def around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replaces a method with the decorated function, whose first argument is the original."""
+
+    def replace(wrapper: Callable[..., Any]) -> None:
+        original = getattr(owner, name)
+
+        @functools.wraps(original)
+        def method(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        setattr(owner, name, method)
+
+    return replace
