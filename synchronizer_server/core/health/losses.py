@@ -276,7 +276,9 @@ class LossJudge:
         calm, num_alike = [], 0
         for peer in peers:
             theirs = peer.highest_since(own.began)
-            explained = _PEER_RISE_FACTOR * max(theirs.rise, 0.0)
+            # A loss that is a sum over several batches also rises that many times as far.
+            scale = max(own.usual / theirs.usual, 1.0) if theirs.usual > _MIN_RISE else 1.0
+            explained = _PEER_RISE_FACTOR * scale * max(theirs.rise, 0.0)
             if own.rise <= explained + margin or own.level <= theirs.level + margin:
                 num_alike += not peer.divergence
             elif peer.has_news_since(history.high_since) and not peer.divergence:

@@ -3,6 +3,9 @@
 A site with other data can oppose its peers as much as one with wrong labels, and can have as high a
 loss. Either sign alone therefore only sets a learner apart. It is harmful if its pushes work
 against its peers while it learns nothing itself. See docs/operations.md#how-learners-are-judged.
+
+The evidence of harm lies in levels, which do not depend on a loss's scale; see `scales`. The loss
+as it was reported can only clear a learner.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ _ERRORS_TO_DIFFER: Final = 4.0
 
 _MIN_COSINE: Final = 0.02
 _MIN_LOSS_GAP: Final = 0.1
+_MIN_LEVEL_GAP: Final = 0.01
 
 _AGREEMENT_SHARE: Final = 0.5
 _DISTANCE_FACTOR: Final = 1.25
@@ -39,6 +43,9 @@ _PROGRESS: Final = 0.03
 
 _GUESSING_SHARE: Final = 0.95
 """Vocabularies are padded, so a model that guesses does a little better than their size says."""
+
+_UNTRAINED_LEVEL: Final = 0.85
+"""A run begins at level 1, with random weights, which do somewhat worse than guessing."""
 
 _LOSS_FACTOR_WITHOUT_VOCABULARY: Final = 10.0
 
@@ -58,13 +65,14 @@ class Bearing(NamedTuple):
 
 
 class Push(NamedTuple):
-    """A merged push, with the recent loss of its learner, if that reports one."""
+    """A merged push, with its learner's recent loss, if that reports one, and the scale of it."""
 
     learner_id: str
     num_steps: int
     num_tokens: int
     loss: float | None
     bearing: Bearing
+    scale: float = 1.0
 
 
 class Verdict(NamedTuple):
@@ -73,7 +81,7 @@ class Verdict(NamedTuple):
     Attributes:
         difference: what sets it apart; empty if nothing does.
         harm: the evidence that it harms its peers; empty without any.
-        peer_loss: with `harm`, the loss of its peers.
+        peer_loss: with `harm`, the loss of its peers, on its own scale.
         useless_loss: with `harm`, the loss from which a learner counts as having learned nothing.
     """
 
@@ -84,7 +92,7 @@ class Verdict(NamedTuple):
 
 
 class _Comparison(NamedTuple):
-    """One push beside its peers'. Both losses are NaN if one is unknown, which fails every test.
+    """One push beside its peers'. Unknown losses and levels are NaN, which fails every test.
 
     Attributes:
         agreement: see `Bearing`.
@@ -97,17 +105,30 @@ class _Comparison(NamedTuple):
     size: float
     loss: float
     peer_loss: float
+    level: float
+    peer_level: float
+
+    def is_above(self, factor: float) -> bool:
+        return _exceeds(self.level, self.peer_level, factor, _MIN_LEVEL_GAP)
+
+    @property
+    def scale(self) -> float:
+        return self.loss / self.level if self.level > 0 else math.nan
+
+    @property
+    def peer_scale(self) -> float:
+        return self.peer_loss / self.peer_level if self.peer_level > 0 else math.nan
 
 
 @dataclass(slots=True)
 class _History:
-    """A learner's pushes in this period and the one before, and its peers' loss by period."""
+    """A learner's pushes in this period and the one before, and its peers' level by period."""
 
     was_quarantined: bool = False
     num_pushes: int = 0
     current: list[_Comparison] = field(default_factory=list)
     previous: list[_Comparison] = field(default_factory=list)
-    peer_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
+    peer_levels: deque[float] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_PERIODS))
 
 
 class PeerJudge:
@@ -123,7 +144,7 @@ class PeerJudge:
         self._period = num_fragments * math.ceil(_MIN_PERIOD / num_fragments)
         self._tolerance = tolerance
         self._vocabulary_size = vocabulary_size
-        self._highest_loss = 0.0
+        self._highest_level = 0.0
         self._histories: defaultdict[str, _History] = defaultdict(_History)
 
     def observe(self, names: Sequence[str], pushes: Sequence[Push]) -> dict[str, Verdict]:
@@ -143,11 +164,11 @@ class PeerJudge:
                 verdicts[name] = self._end_period(history)
         return verdicts
 
-    def begin_trial(self, learner_id: str, peer_loss: float | None) -> None:
-        """Drops the evidence on a learner. ``peer_loss`` is what its peers reached without it."""
+    def begin_trial(self, learner_id: str, peer_level: float | None) -> None:
+        """Drops the evidence on a learner. ``peer_level`` is what its peers reached without it."""
         history = self._histories[learner_id] = _History(was_quarantined=True)
-        if peer_loss is not None:
-            history.peer_losses.append(peer_loss)
+        if peer_level is not None:
+            history.peer_levels.append(peer_level)
 
     def _end_period(self, history: _History) -> Verdict:
         before, pushes = history.previous, history.current
@@ -155,68 +176,87 @@ class PeerJudge:
         if not history.previous:
             return Verdict()
         new = _medians(pushes)
-        if not math.isnan(new.peer_loss):
-            history.peer_losses.append(new.peer_loss)
-            self._highest_loss = max(self._highest_loss, new.peer_loss)
+        if not math.isnan(new.peer_level):
+            history.peer_levels.append(new.peer_level)
+            self._highest_level = max(self._highest_level, new.peer_level)
         if not before:
             return Verdict()
         evidence = _medians(before), new, before + pushes
         difference = _difference(*evidence)
         if harm := self._harm(*evidence, history):
-            return Verdict(difference, harm, new.peer_loss, self._useless_loss(new.peer_loss))
+            useless_loss = new.scale * self._useless_level(new)
+            return Verdict(difference, harm, new.scale * new.peer_level, useless_loss)
         return Verdict(difference)
 
     def _harm(
         self, old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison], history: _History
     ) -> str:
-        if not self._tolerance:
+        if not self._tolerance or math.isnan(new.scale):
             return ""
         both = old, new
-        is_high = all(_exceeds(x.loss, x.peer_loss, 1 + self._tolerance) for x in both)
-        is_stuck = is_high and new.loss >= (1 - _PROGRESS) * old.loss
-        losses = f"its loss is {new.loss:.3g}, against {new.peer_loss:.3g} for its peers"
+        is_high = all(x.is_above(1 + self._tolerance) for x in both)
+        is_stuck = is_high and new.level >= (1 - _PROGRESS) * old.level
+        losses = (
+            f"its loss is {new.loss:.3g}, against {new.scale * new.peer_level:.3g} for its peers"
+        )
         if (
             is_stuck
-            and all(x.loss >= self._useless_loss(x.peer_loss) for x in both)
+            and all(x.level >= self._useless_level(x) for x in both)
             and _is_positive([-x.agreement for x in pushes], _ERRORS_TO_OPPOSE)
         ):
             cosine = fmean(x.agreement for x in pushes)
             return f"{losses}, and its pushes undo theirs (cosine {cosine:.2f})"
-        lowest = min(history.peer_losses, default=math.nan)
-        signs = is_stuck, _exceeds(new.peer_loss, lowest, 1 + _PEER_RISE)
+        lowest = min(history.peer_levels, default=math.nan)
+        signs = is_stuck, _exceeds(new.peer_level, lowest, 1 + _PEER_RISE, _MIN_LEVEL_GAP)
         # Such pushes did harm before, so one sign of it fails a trial.
         is_shown = any(signs) if history.was_quarantined else all(signs)
         if is_shown and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):
             return (
                 f"{losses}. Its pushes are {new.size:.1f} times as long as theirs, and their loss "
-                f"was {lowest:.3g} before"
+                f"was {new.scale * lowest:.3g} before"
             )
         return ""
 
-    def _useless_loss(self, peer_loss: float) -> float:
-        """The loss of a model that guesses. Any data that can be learned brings it below that."""
+    def _useless_level(self, period: _Comparison) -> float:
+        """The level of a model that guesses. Any data that can be learned brings it below that.
+
+        The run may have begun with a trained model, and a site with easy data. A loss therefore
+        also counts as useful if it is so on the learner's own scale, or on that of its peers.
+        """
         if self._vocabulary_size:
-            return max(_GUESSING_SHARE * math.log(self._vocabulary_size), _LOSS_FACTOR * peer_loss)
-        return max(self._highest_loss, _LOSS_FACTOR_WITHOUT_VOCABULARY * peer_loss)
+            level = max(_UNTRAINED_LEVEL, _LOSS_FACTOR * period.peer_level)
+            loss = _GUESSING_SHARE * math.log(self._vocabulary_size)
+        else:
+            level = self._highest_level
+            loss = _LOSS_FACTOR_WITHOUT_VOCABULARY * period.peer_loss
+        return max([level, *(loss / x for x in (period.scale, period.peer_scale) if x > 0)])
 
 
 def _compare(pushes: Sequence[Push]) -> list[_Comparison]:
     norms = sorted(x.bearing.norm for x in pushes)
     steps, tokens = sorted(x.num_steps for x in pushes), sorted(x.num_tokens for x in pushes)
-    losses = sorted(x.loss for x in pushes if x.loss is not None)
+    losses = _beside_peers([math.nan if x.loss is None else x.loss for x in pushes])
+    levels = _beside_peers([math.nan if x.loss is None else x.loss / x.scale for x in pushes])
     comparisons = []
-    for _, num_steps, num_tokens, loss, (norm, agreement, peer_agreement) in pushes:
+    for push, loss, level in zip(pushes, losses, levels, strict=True):
+        norm, agreement, peer_agreement = push.bearing
         # A norm grows at least with the root of the steps, and at most with the steps.
-        length = num_steps / _peer_value(steps, num_steps)
+        length = push.num_steps / _peer_value(steps, push.num_steps)
         size = norm / _peer_value(norms, norm) / max(length, math.sqrt(length))
         # A push of fewer tokens is noisier, and one of more tokens has gone further.
-        peer_tokens = _peer_value(tokens, num_tokens)
-        share = min(num_tokens, peer_tokens) / max(num_tokens, peer_tokens, 1)
-        pair = math.nan, math.nan
-        if loss is not None and len(losses) > 1:
-            pair = loss, _peer_value(losses, loss)
-        comparisons.append(_Comparison(agreement, peer_agreement * share, size, *pair))
+        peer_tokens = _peer_value(tokens, push.num_tokens)
+        share = min(push.num_tokens, peer_tokens) / max(push.num_tokens, peer_tokens, 1)
+        comparisons.append(_Comparison(agreement, peer_agreement * share, size, *loss, *level))
     return comparisons
+
+
+def _beside_peers(values: Sequence[float]) -> list[tuple[float, float]]:
+    """Pairs each value with that of its peers. Both are NaN if one is unknown."""
+    known = sorted(filter(math.isfinite, values))
+    return [
+        (x, _peer_value(known, x)) if math.isfinite(x) and len(known) > 1 else (math.nan, math.nan)
+        for x in values
+    ]
 
 
 def _peer_value(ordered: Sequence[float], own: float) -> float:
@@ -234,9 +274,13 @@ def _peer_value(ordered: Sequence[float], own: float) -> float:
 
 def _difference(old: _Comparison, new: _Comparison, pushes: Sequence[_Comparison]) -> str:
     both, found = (old, new), []
-    is_higher = all(_exceeds(x.loss, x.peer_loss, _LOSS_FACTOR) for x in both)
-    if is_higher or all(_exceeds(x.peer_loss, x.loss, _LOSS_FACTOR) for x in both):
-        found.append(f"its loss is {new.loss:.3g}, and that of its peers {new.peer_loss:.3g}")
+    if _are_apart([(x.loss, x.peer_loss) for x in both], _MIN_LOSS_GAP):
+        losses = f"its loss is {new.loss:.3g}, and that of its peers {new.peer_loss:.3g}"
+        if _are_apart([(x.level, x.peer_level) for x in both], _MIN_LEVEL_GAP):
+            found.append(losses)
+        elif all(x.agreement < _MIN_COSINE for x in both):
+            # A process that is sick from its first step looks like one with another scale.
+            found.append(f"{losses}, which may only mean that one script records a sum")
     if all(x.size >= _SIZE_FACTOR for x in both):
         found.append(f"its pushes are {new.size:.1f} times as long as its peers'")
     is_apart = [x.agreement < _AGREEMENT_SHARE * x.expected for x in both]
@@ -258,8 +302,14 @@ def _medians(pushes: Sequence[_Comparison]) -> _Comparison:
     return _Comparison(*(median(x or [math.nan]) for x in known))
 
 
-def _exceeds(loss: float, other: float, factor: float) -> bool:
-    return other >= 0 and loss > max(factor * other, other + _MIN_LOSS_GAP)
+def _are_apart(pairs: Sequence[tuple[float, float]], min_gap: float) -> bool:
+    """Whether the same side of every pair is far above the other."""
+    is_higher = all(_exceeds(own, other, _LOSS_FACTOR, min_gap) for own, other in pairs)
+    return is_higher or all(_exceeds(other, own, _LOSS_FACTOR, min_gap) for own, other in pairs)
+
+
+def _exceeds(value: float, other: float, factor: float, min_gap: float) -> bool:
+    return other >= 0 and value > max(factor * other, other + min_gap)
 
 
 def _is_positive(cosines: Sequence[float], num_errors: float) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from statistics import median
 from typing import Final
@@ -14,9 +14,11 @@ import numpy as np
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Layout, Role
+from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.peers import PeerJudge, Push, Verdict
+from synchronizer_server.core.health.scales import LossScales
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.merge.samples import compare
@@ -65,6 +67,8 @@ class PeerMonitor:
         self._state, self._warnings, self._handle = state, warnings, handle
         self._judge: PeerJudge | None = None
         self._samples: defaultdict[int, dict[str, Floats | None]] = defaultdict(dict)
+        self._scales = LossScales()
+        self._incarnations: dict[str, Incarnation] = {}
         self._named: set[str] = set()
         self._cases: dict[str, _Case] = {}
 
@@ -83,9 +87,15 @@ class PeerMonitor:
             self._report_difference(name, verdict.difference)
             if not self._state.quarantine.is_held(name):
                 self._take_verdict(name, verdict)
+        for push in summary.contributions:
+            self._scales.on_push(push.learner_id, push.num_tokens / max(push.num_steps, 1))
+        # Until then, a learner that joins gets mostly the initial weights.
+        if summary.global_step >= layout.num_fragments:
+            self._scales.on_round(self._levels_of(map(self._state.roster.find, names)))
 
     def on_step(self, learner: Learner) -> None:
         """Begins or ends a quarantine, at a step of that learner."""
+        self._measure_scale(learner)
         if (case := self._cases.get(learner.learner_id)) is None:
             return
         name = learner.learner_id
@@ -95,8 +105,7 @@ class PeerMonitor:
         elif not case.verdict.harm or self._deserves_trial(learner, case):
             case.verdict = Verdict()
             if self._judge is not None:
-                losses = map(_loss_of, self._state.roster.taking_part())
-                known = [x for x in losses if x is not None]
+                known = self._levels_of(self._state.roster.taking_part())
                 self._judge.begin_trial(name, median(known) if known else None)
             self._handle(ev.LossJudged(learner_id=name, divergence=""))
             self._warnings.resolve(Reason.QUARANTINED, name)
@@ -112,10 +121,30 @@ class PeerMonitor:
         if is_new and math.isfinite(peer_loss):
             verdict = Verdict(harm="an earlier leader found it harmful", peer_loss=peer_loss)
             self._take_verdict(learner_id, verdict)
+            self._scales.on_loss(learner_id, peer_loss)
 
     def on_drained(self, learner_id: str) -> None:
         """Gives a learner its trial as soon as an operator has started it again."""
         self._take_verdict(learner_id, Verdict())
+
+    def _measure_scale(self, learner: Learner) -> None:
+        name = learner.learner_id
+        if self._incarnations.get(name) != learner.incarnation:
+            self._incarnations[name] = learner.incarnation
+            # It may return with fewer GPUs and add up more batches. That clears no harmful learner.
+            if self.peer_loss_of(name) is None:
+                self._scales.forget(name)
+        if learner.recent_losses:
+            self._scales.on_loss(name, learner.recent_losses[-1])
+
+    def _levels_of(self, learners: Iterable[Learner | None]) -> list[float]:
+        """Returns those levels that are known."""
+        levels = (
+            loss / self._scales.of(x.learner_id)
+            for x in learners
+            if x is not None and (loss := _loss_of(x)) is not None
+        )
+        return list(filter(math.isfinite, levels))
 
     def _pushes_of(self, summary: fx.RoundSummary) -> list[Push]:
         samples = self._samples.pop(summary.global_step, {})
@@ -128,7 +157,14 @@ class PeerMonitor:
         bearings = compare([sample for _, sample in found]) if len(found) > 1 else []
         find = self._state.roster.find
         return [
-            Push(x.learner_id, x.num_steps, x.num_tokens, _loss_of(find(x.learner_id)), bearing)
+            Push(
+                x.learner_id,
+                x.num_steps,
+                x.num_tokens,
+                _loss_of(find(x.learner_id)),
+                bearing,
+                self._scales.of(x.learner_id),
+            )
             for (x, _), bearing in zip(found, bearings, strict=False)
         ]
 

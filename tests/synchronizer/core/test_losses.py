@@ -139,3 +139,9 @@ def test_peers_that_repeat_their_last_logged_loss_do_not_convict():
 def test_new_leader_finds_a_spike_that_follows_its_first_merges():
     _, spikes = train(lambda _i, t: 2.6 if t < 4 else 4.4)
     assert spikes[0] <= H
+
+
+def test_spike_of_the_fleet_is_not_blamed_on_a_learner_that_records_a_sum():
+    diverged, spikes = train(lambda i, t: (1 if i else 64) * (curve(t) + 2.0 * (t >= FAULT)))
+    assert diverged == {}
+    assert FAULT < spikes[0] <= FAULT + H

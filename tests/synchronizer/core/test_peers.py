@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from synchronizer_server.core.health.peers import Bearing, PeerJudge, Push
+from synchronizer_server.core.health.scales import LossScales
 from synchronizer_server.merge.samples import compare
 
 P, VOCABULARY, SIZE = 12, 256, 256
@@ -26,22 +27,29 @@ def judge(
     tolerance=0.3,
     num_syncs=6,
     before_trial=None,
+    factors=(1, 1),
+    first_losses=(GUESSING, GUESSING),
 ):
     """Returns the first sync at which each learner was named, and at which it was harmful.
 
     A push is unit noise plus a share of its round's common direction: 0.5, or ``signal`` for
-    learner 0. The losses are functions of the sync.
+    learner 0. The losses are functions of the sync. Learner 0 and its peers begin at
+    ``first_losses``, and record all losses times their ``factors``.
     """
     peers, rng = PeerJudge(P, tolerance, vocabulary), np.random.default_rng(0)
     if before_trial:
-        peers.begin_trial("0", before_trial)
+        peers.begin_trial("0", before_trial / GUESSING)
+    scale, peer_scale = np.multiply(factors, first_losses)
     names, named, harmful = [str(i) for i in range(num_learners)], {}, {}
     for step in range(num_syncs * P):
         sync, (common, *noise) = step // P + 1, rng.standard_normal((num_learners + 1, SIZE))
         samples = [length * (noise[0] + signal * common), *(x + 0.5 * common for x in noise[1:])]
         own, *others = compare(samples)
-        pushes = [Push("0", steps, steps, loss(sync), own)]
-        pushes += [Push(str(i), 24, 24, peer_loss(sync), x) for i, x in enumerate(others, 1)]
+        pushes = [Push("0", steps, steps, loss(sync) and factors[0] * loss(sync), own, scale)]
+        pushes += [
+            Push(str(i), 24, 24, factors[1] * peer_loss(sync), x, peer_scale)
+            for i, x in enumerate(others, 1)
+        ]
         for name, verdict in peers.observe(names, pushes).items():
             for found, text in ((named, verdict.difference), (harmful, verdict.harm)):
                 if text:
@@ -101,6 +109,43 @@ def test_learner_that_differs_is_named_and_not_harmful(name):
 @pytest.mark.parametrize("name", HARMFUL)
 def test_learner_that_learns_nothing_and_works_against_its_peers_is_harmful(name, num_learners):
     assert judge(num_learners=num_learners, **HARMFUL[name]) == ({0: 2}, {0: 2})
+
+
+@pytest.mark.parametrize("factors", [(4, 1), (1, 4), (4096, 4096), (0.25, 1), (1, 0.25)])
+def test_no_scale_sets_a_learner_apart_or_makes_it_harmful(factors):
+    assert judge(factors=factors) == ({}, {})
+    other_data = {"signal": -0.5, "loss": lambda _: 4.5, "num_learners": 2, "factors": factors}
+    assert judge(**other_data)[1] == {}
+    assert judge(**other_data, vocabulary=0)[1] == {}
+    assert judge(**other_data, first_losses=(4.5, 2.2))[1] == {}, "under a new leader"
+
+
+@pytest.mark.parametrize("factors", [(4, 1), (1, 4), (4096, 4096)])
+@pytest.mark.parametrize("name", HARMFUL)
+def test_harmful_learner_is_found_among_summed_losses(name, factors):
+    assert set(judge(factors=factors, **HARMFUL[name])[1]) == {0}
+
+
+@pytest.mark.parametrize("factor", [1, 4])
+def test_site_that_moves_to_hard_data_under_a_new_leader_is_not_harmful(factor):
+    found = judge(factors=(factor, 1), first_losses=(2.2, 2.2), **DIFFERENT["a hard language"])
+    assert found == ({0: 2}, {})
+
+
+def test_learner_that_is_sick_from_a_late_start_is_named_even_with_one_peer():
+    named, _ = judge(num_learners=2, first_losses=(GUESSING, 2.2), **HARMFUL["random labels"])
+    assert named[0] == 2
+
+
+def test_scale_is_measured_against_the_fleet_and_again_with_another_batch():
+    scales = LossScales()
+    scales.on_round([0.5, 9.0])
+    for loss in (0.0, 8.0, 30.0):
+        scales.on_loss("a", loss)
+    for tokens_per_step, scale in ((100, 16.0), (120, 16.0), (200, 32.0)):
+        scales.on_push("a", tokens_per_step)
+        scales.on_loss("a", 16.0)
+        assert scales.of("a") == scale
 
 
 def test_of_two_opposed_learners_only_the_one_that_guesses_is_harmful():

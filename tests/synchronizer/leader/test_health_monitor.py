@@ -54,7 +54,8 @@ async def set_quorum(fleet, quorum):
 
 async def convict(fleet, good, bad, loss=6.0):
     """Gathers two periods of evidence, and then lets the quorum do without the learner."""
-    await merge(fleet, {good: 2.4, bad: loss}, 16, opposed=bad)
+    await merge(fleet, {good: 2.4, bad: 2.4}, 1)
+    await merge(fleet, {good: 2.4, bad: loss}, 15, opposed=bad)
     assert taking_part(fleet) == ["bad", "good"]
     await set_quorum(fleet, 1)
     await report_losses(fleet, {bad: loss}, 1)
@@ -116,6 +117,15 @@ async def test_harmful_learner_is_quarantined_through_a_restart_until_it_recover
         assert ("QUARANTINED", "bad", True) in await warnings_of(fleet)
 
 
+async def test_opposed_learner_that_records_a_sum_stays_merged_and_may_restart_with_another():
+    async with serving(settings=PAIR) as fleet:
+        large, small = await fleet.seeded("large", "small")
+        await merge(fleet, {large: 2.4, small: 4 * 2.4}, 18, opposed=small)
+        small = await rejoin(fleet, small)
+        await merge(fleet, {large: 2.4, small: 16 * 2.4}, 26, opposed=small)
+        assert not fleet.engine.deps.warnings.counts[Reason.QUARANTINED]
+
+
 async def test_failed_trial_doubles_the_quarantine():
     async with serving(settings=PAIR) as fleet:
         good, bad = await fleet.seeded("good", "bad")
@@ -163,7 +173,8 @@ async def test_new_leader_keeps_the_quarantine_of_a_harmful_learner():
 async def test_harmful_learner_is_merged_while_the_quorum_needs_it():
     async with serving(settings=PAIR) as fleet:
         good, bad = await fleet.seeded("good", "bad")
-        await merge(fleet, {good: 2.4, bad: 41.0}, 26, opposed=bad)
+        await merge(fleet, {good: 2.4, bad: 2.4}, 1)
+        await merge(fleet, {good: 2.4, bad: 41.0}, 25, opposed=bad)
         assert taking_part(fleet) == ["bad", "good"]
         warning = (await fleet.status()).warnings[-1]
         assert (warning.reason, warning.subject, warning.count) == ("QUARANTINED", "bad", 1)
