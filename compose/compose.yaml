@@ -178,6 +178,7 @@ services:
       DILOCO_DATA_MODE: leases
       DILOCO_NUM_LEARNERS: ${DILOCO_NUM_LEARNERS:-3}
       # A variable without a value comes from the shell or .env, or stays unset.
+      DILOCO_TOTAL_TOKENS:
       DILOCO_TOTAL_GLOBAL_STEPS:
       DILOCO_DATA_LENGTH:
       DILOCO_QUORUM:
@@ -185,6 +186,7 @@ services:
       DILOCO_NUM_FRAGMENTS:
       DILOCO_CODEC_UP:
       DILOCO_CODEC_DOWN:
+      DILOCO_WEIGHTING:
       DILOCO_OUTER_OPTIMIZER:
       DILOCO_OUTER_LEARNING_RATE:
       DILOCO_OUTER_MOMENTUM:

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Final
 
-from decoupled_diloco.config.fields import Group, check_limits, choice, setting
+from decoupled_diloco.config.fields import Group, check_limits, choice, quantity, setting
+from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
@@ -100,6 +101,14 @@ class RunSettings:
         Group.MERGING,
         of=("rda", "average"),
     )
+    weighting: str = choice(
+        "paper",
+        "a push's weight in the merge; paper: its tokens times its tokens per step; tokens: its "
+        "tokens, which suits learners whose batches differ in size",
+        Group.MERGING,
+        of=("paper", "tokens"),
+        since="0.5.0",
+    )
     granularity: str = choice(
         "tensor",
         "unit over which RDA computes norms",
@@ -171,6 +180,14 @@ class RunSettings:
         "global steps of the run, T; 0 runs until it is stopped",
         bounds=(0, inf),
         alias="--global-steps",
+    )
+    total_tokens: int = quantity(
+        0,
+        TOKENS,
+        "length of the run in tokens that all learners train together, such as 20B or 2e10; it "
+        "replaces total_global_steps",
+        bounds=(0, 10**18),
+        since="0.5.0",
     )
     heartbeat_interval_s: float = setting(
         1.0, "interval between a learner's heartbeats", Group.LIMITS, bounds=(0.01, 3600.0)
@@ -273,6 +290,11 @@ class RunSettings:
         load_optimizer(self.outer_optimizer).check(self)
         if self.quorum > self.num_learners:
             raise quorum_above_learners(self.quorum, self.num_learners)
+        if self.total_tokens and self.total_global_steps:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "total_tokens and total_global_steps both set the run's length; give only one",
+            )
         if self.num_fragments <= self.overlap:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -309,6 +331,16 @@ class RunSettings:
         Release 0.1.0 does not know ``auto``. Until the layout is fixed, its default stands in.
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run has a length, in tokens or in global steps."""
+        return bool(self.total_tokens or self.total_global_steps)
+
+    @property
+    def unknown(self) -> frozenset[str]:
+        """The settings that hold their defaults because an older leader did not send them."""
+        return frozenset()
 
     @property
     def recovery_notice_s(self) -> float:

@@ -69,6 +69,9 @@ class Learner(Participant):
         tokens_per_step: tokens (or samples) per optimizer step, over all accumulated batches, or a
             function that returns them after each step. Required with ``optimizer``.
         scheduler: one or several learning-rate schedulers, stepped once per global step.
+        scheduler_steps: the length of their schedule, which is then spread over the run by
+            ``progress`` instead. In a run with ``total_tokens``, it defaults to the length that
+            they state, such as ``T_max``.
         mode: ``fleet``, or ``local`` to train alone without a synchronizer or outer optimizer.
         settings: run settings for ``mode="local"``, such as ``total_global_steps``.
         address: ``host:port`` of the synchronizer. With standbys, list all synchronizers as a
@@ -138,6 +141,7 @@ class Learner(Participant):
         learner_id: str | None = None,
         tokens_per_step: int | Callable[[], int] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        scheduler_steps: int | None = None,
         mode: Literal["fleet", "local"] = "fleet",
         settings: RunSettings | None = None,
         address: str | Sequence[str] = "",
@@ -200,7 +204,7 @@ class Learner(Participant):
             runtime=runtime,
         )
         hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
-        super().__init__(options, hooks, GlobalSchedule(scheduler), rank=0)
+        super().__init__(options, hooks, GlobalSchedule(scheduler, scheduler_steps), rank=0)
         copies = optimizer_options(inner_state, hooks, weight_copies)
         self._probe.attach(model, copies.get("optimizers", ()))
         if isinstance(model, nn.Module):

@@ -201,13 +201,20 @@ class Participant(ABC):
         self._watchdog.on_step()
         warnings = self._position.on_step(self.local_step + 1)
         is_terminated = self._send_step(step, self._position.note, warnings)
-        self._schedule.follow(self.global_step)
+        self._follow_run()
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
         self._stepped_at = now
         if is_terminated:
             self._termination.end_loop()
         self._probe.fingerprints.look_ahead()
+
+    def _follow_run(self) -> None:
+        """Moves the schedulers to the run's progress, which a replay needs too."""
+        progress = self._view.progress
+        self._schedule.follow(self._schedule.step_at(progress))
+        if self._session is not None and progress.total_tokens:
+            self._session.exchange.trace.progressed(progress.share)
 
     def _step_session(self, step: Step, notes: Sequence[Note], warnings: Sequence[str]) -> None:
         for message in warnings:
@@ -317,7 +324,7 @@ class Participant(ABC):
         """
         with self.paused():
             is_synced = self._call("wait_synced", lambda x: x.wait_synced(timeout_s, global_step))
-        self._schedule.follow(self.global_step)
+        self._follow_run()
         return is_synced
 
     def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
@@ -336,7 +343,7 @@ class Participant(ABC):
         """
         with self.paused():
             self._call("adopt_published", lambda session: session.adopt_published(timeout_s))
-        self._schedule.follow(self.global_step)
+        self._follow_run()
         self._align_copies()
         self._has_adopted = True
         return self.global_step
@@ -375,7 +382,11 @@ class Participant(ABC):
 
     @property
     def settings(self) -> RunSettings:
-        """The run's settings, as received from the synchronizer."""
+        """The run's settings, as received from the synchronizer.
+
+        A leader before release 0.5.0 sends only some. ``settings.unknown`` names the others, which
+        hold their defaults. Reading one of them logs a warning.
+        """
         return self._view.settings
 
     @property
@@ -397,16 +408,18 @@ class Participant(ABC):
     def progress(self) -> float:
         """The fleet's progress from 0 to 1, for a manual learning-rate schedule.
 
+        It is the share of ``total_tokens`` or ``total_global_steps`` at the newest applied update.
+
         Raises:
-            UsageError: ``CONFIG_CONFLICT`` if the run has no ``total_global_steps``.
+            UsageError: ``CONFIG_CONFLICT`` if the run has neither.
         """
-        if not (total := self.settings.total_global_steps):
+        if not self.settings.has_end:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "progress needs a run with an end; set total_global_steps, or write the schedule "
-                "over global_step",
+                "progress needs a run with an end; set total_tokens or total_global_steps, or "
+                "write the schedule over global_step",
             )
-        return min(self.global_step / total, 1.0)
+        return self._view.progress.share
 
     @property
     def rank_shard(self) -> tuple[int, int]:
@@ -482,7 +495,10 @@ class Participant(ABC):
                 local_step, starts, places = row
                 own = self._rank % len(starts)
                 self._position.load_note(local_step, Note(starts[own], places[own]))
-            self._schedule.follow(self.global_step)
+            warning = self._schedule.check_fit(self.settings)
+            if warning and self._session is not None:
+                self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
+            self._follow_run()
         except BaseException:
             self._leave("gave up joining")
             raise
@@ -507,7 +523,7 @@ class Participant(ABC):
             is_stop
             and kind is not SystemExit
             and not self.finished
-            and bool(self.settings.total_global_steps or self._has_adopted or kind)
+            and bool(self.settings.has_end or self._has_adopted or kind)
         )
         if kind is None or is_stop:
             self.close(SCRIPT_ENDED)

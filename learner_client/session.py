@@ -17,7 +17,7 @@ import torch
 from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.endings import SCRIPT_ENDED
+from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.registry import Registry
@@ -59,6 +59,7 @@ class View(NamedTuple):
     finished: bool
     draining: bool
     global_step: int
+    progress: RunProgress
     local_step: int
     shard: int
     incarnation: Incarnation
@@ -180,12 +181,12 @@ class Session:
         grant = self.grant
         core = self.exchange.core
         state = self.exchange.connection.state
-        global_step = core.global_step
-        total = grant.settings.total_global_steps
+        progress = self.exchange.run_progress
         return View(
-            finished=state is State.FINISHED or 0 < total <= global_step,
+            finished=state is State.FINISHED or progress.is_complete,
             draining=state is State.DRAINING,
-            global_step=global_step,
+            global_step=progress.global_step,
+            progress=progress,
             local_step=core.local_step,
             shard=grant.shard,
             incarnation=grant.incarnation,
@@ -227,7 +228,7 @@ class Session:
         if has_diverged := self._divergence.needs_restore():
             self.exchange.void_progress()
         if isinstance(worker, LocalRun):
-            worker.publish_due()
+            worker.publish_due(num_tokens)
         progress = self.exchange.data.trained(num_samples)
         is_captured = self._boundary.cross(num_tokens, progress, self.states.capture_for_snapshot)
         if is_captured and isinstance(worker, Worker):
@@ -269,9 +270,7 @@ class Session:
             if self.exchange.failure is not None:
                 raise self.exchange.failure
             if self.view.finished:
-                return self.view.global_step >= max(
-                    global_step, self.grant.settings.total_global_steps
-                )
+                return self.view.global_step >= max(global_step, self.view.progress.last_step)
             return is_caught_up and self.view.global_step >= global_step
 
         return self._catch_up(is_synced, timeout_s)
@@ -280,9 +279,11 @@ class Session:
         """Writes the published copies and buffers into the model."""
         if isinstance(worker := self._running(), LocalRun):
             worker.publish_all()
-        total = self.grant.settings.total_global_steps
         self._catch_up(
-            lambda _: not self.view.finished or self.view.global_step >= total, timeout_s
+            lambda _: (
+                not self.view.finished or self.view.global_step >= self.view.progress.last_step
+            ),
+            timeout_s,
         )
         self._boundary.write_published()
         self._buffers.adopt(

@@ -106,7 +106,8 @@ class Setting:
     def expected(self) -> str:
         """Describes the accepted values, for error messages."""
         if self.units:
-            return f"a number, alone or with one of {', '.join(self.units)}"
+            number = "a whole number" if self.kind is int else "a number"
+            return f"{number}, alone or with one of {', '.join(self.units)}"
         if self.is_duration:
             return "a number of seconds, or a duration such as 200ms or 5min"
         words = {
@@ -162,7 +163,7 @@ def choice(
 def quantity(
     default: float, units: Mapping[str, float], help_text: str, **traits: Unpack[_Traits]
 ) -> Any:  # noqa: ANN401
-    """A `setting` of type float that may be written with a unit, such as ``1y`` or ``2.4m``."""
+    """A numeric `setting` that may be written with a unit, such as ``1y`` or ``2.4m``."""
     return _field(default, help=help_text, units=units, **traits)
 
 
@@ -286,7 +287,7 @@ def _respelled(setting: Setting, value: Any) -> object:  # noqa: ANN401 - any TO
     if setting.kind is bool:
         return spellings.switch(value)
     if setting.kind is int:
-        return spellings.whole_number(value)
+        return spellings.whole_number(value, setting.units)
     if setting.kind is float:
         return spellings.number(value, spellings.TIME if setting.is_duration else setting.units)
     items = value if isinstance(value, list | tuple) else [value]

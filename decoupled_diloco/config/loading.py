@@ -335,7 +335,7 @@ def _option(setting: Setting) -> Callable[[CommandT], CommandT]:
     click_types = {int: INTEGER, float: click.FLOAT, Path: click.Path(path_type=Path)}
     option = functools.partial(click.option, cls=GroupedOption, group=setting.group, default=None)
     help_text = f"{setting.help} [{setting.limits}]" if setting.choices else setting.help
-    if setting.units and isinstance(setting.default, float):
+    if setting.units and isinstance(setting.default, int | float):
         help_text += f" [default: {with_unit(setting.default, setting.units)}]"
         return option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)
     if setting.default is not dataclasses.MISSING and setting.default not in (None, "", ()):

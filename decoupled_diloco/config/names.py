@@ -16,7 +16,7 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "overlap", "push_floor_s", "push_timeout_s", "quarantine_after", "quorum", "replication",
         "retained_updates", "run_id", "smoothing", "snapshot_every", "snapshot_timeout_s",
         "stall_after_s", "startup_wait_s", "strategy", "sync_interval", "total_global_steps",
-        "trainer_json",
+        "total_tokens", "trainer_json", "weighting",
     ),
     "trainer": (
         "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "init_from",

@@ -13,6 +13,7 @@ from typing import Final
 
 DAY_S: Final = 86400.0
 TIME: Final = {"ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S, "y": 365 * DAY_S}
+TOKENS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 
 _LONG_UNITS: Final = {
     **dict.fromkeys(("sec", "secs", "second", "seconds"), "s"),
@@ -26,14 +27,18 @@ _SWITCHES: Final = {
 }
 _DTYPES: Final = {"bfloat16": "bf16", "float32": "fp32"}
 _DURATION_PART: Final = r"[\d.]+ ?(?![eE])[A-Za-z]+ ?"
+_WITH_UNIT: Final = r"(.*[\d.])\s*([A-Za-z]+)"
 _LARGEST_EXPONENT: Final = 18
 
 
-def whole_number(value: object) -> int:
-    """Reads ``10000``, ``10_000``, ``1e4`` or ``10000.0``. Raises ValueError."""
+def whole_number(value: object, units: Mapping[str, float] | None = None) -> int:
+    """Reads ``10000``, ``10_000``, ``1e4``, ``10000.0`` or ``10k``. Raises ValueError."""
     text = _bare(value)
     with suppress(ValueError):
         return int(text)
+    if units and (match := re.fullmatch(_WITH_UNIT, text)):
+        with suppress(ArithmeticError):
+            text = str(_decimal(match[1]) * Decimal(repr(_factor(match[2], units))))
     number = _decimal(text)
     if not number.is_finite() or number.adjusted() > _LARGEST_EXPONENT or number != int(number):
         raise ValueError(f"{value!r} is not a whole number")
@@ -47,7 +52,7 @@ def number(value: object, units: Mapping[str, float] | None = None) -> float:
     text = _bare(value)
     if units is TIME and re.fullmatch(f"(?:{_DURATION_PART}){{2,}}", text):
         return sum(number(part, units) for part in re.findall(_DURATION_PART, text))
-    if units and (match := re.fullmatch(r"(.*[\d.])\s*([A-Za-z]+)", text)):
+    if units and (match := re.fullmatch(_WITH_UNIT, text)):
         factor = _factor(match[2], units)
         with suppress(ArithmeticError):
             return float(_decimal(match[1]) * Decimal(repr(factor)))

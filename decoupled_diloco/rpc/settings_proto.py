@@ -2,69 +2,146 @@
 
 from __future__ import annotations
 
+import functools
+import json
+import logging
+from dataclasses import astuple
+from typing import Any, Final
+
 from decoupled_diloco.codecs import check_codecs
-from decoupled_diloco.layout import AUTO
+from decoupled_diloco.config.fields import parse_value, settings_of
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import AUTO, Strategy
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 
+logger = logging.getLogger(__name__)
 
-def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
-    """The part of the settings that learners need."""
-    decays = settings.error_feedback_decay < 1
-    return types_pb2.RunSettings(
-        run_id=settings.run_id,
-        num_fragments=settings.num_fragments,
-        sync_interval=settings.sync_interval,
-        overlap=settings.overlap,
-        quorum=settings.quorum,
-        num_learners=settings.num_learners,
-        strategy=settings.resolved().strategy,
-        strategy_is_auto=settings.strategy == AUTO,
-        codec_up=settings.codec_up,
-        codec_down=settings.codec_down,
-        error_feedback=settings.error_feedback and not decays,
-        error_feedback_decay=settings.error_feedback_decay if decays else None,
-        total_global_steps=settings.total_global_steps,
-        heartbeat_timeout_seconds=settings.heartbeat_timeout_s,
-        heartbeat_interval_seconds=settings.heartbeat_interval_s,
-        push_timeout_seconds=settings.push_timeout_s,
-        trainer_json=settings.trainer_json,
-        lease_timeout_seconds=settings.lease_timeout_s,
-        data=settings.data_mode,
-        data_length=settings.data_length,
-        data_lease_length=settings.data_lease_length,
+_FIELDS: Final = {
+    "run_id": "run_id",
+    "num_fragments": "num_fragments",
+    "sync_interval": "sync_interval",
+    "overlap": "overlap",
+    "quorum": "quorum",
+    "num_learners": "num_learners",
+    "strategy": "strategy",
+    "codec_up": "codec_up",
+    "codec_down": "codec_down",
+    "error_feedback": "error_feedback",
+    "error_feedback_decay": "error_feedback_decay",
+    "total_global_steps": "total_global_steps",
+    "heartbeat_timeout_s": "heartbeat_timeout_seconds",
+    "heartbeat_interval_s": "heartbeat_interval_seconds",
+    "push_timeout_s": "push_timeout_seconds",
+    "trainer_json": "trainer_json",
+    "lease_timeout_s": "lease_timeout_seconds",
+    "data_mode": "data",
+    "data_length": "data_length",
+    "data_lease_length": "data_lease_length",
+}
+"""The settings that earlier releases read, with their fields. A new setting needs no entry."""
+
+_OTHERS: Final = tuple(x for x in settings_of(RunSettings) if x.name not in _FIELDS)
+
+_UNSENT: Final = frozenset(
+    x.name for x in _OTHERS if x.since in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
+)
+"""A leader of these releases keeps these settings to itself. Later ones are at their defaults."""
+
+
+class ServedSettings(RunSettings):
+    """Settings that a leader has checked. They equal `RunSettings` with the same values."""
+
+    __slots__ = ()
+
+    def __post_init__(self) -> None:
+        """Checks nothing, because the outer optimizer need not be installed here."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RunSettings) and astuple(self) == astuple(other)
+
+    __hash__ = RunSettings.__hash__
+
+
+class PartlyServedSettings(ServedSettings):
+    """The settings of a leader before release 0.5.0.
+
+    Released scripts format and copy the `unknown` ones, so reading one can only warn.
+    """
+
+    __slots__ = ()
+
+    @property
+    def unknown(self) -> frozenset[str]:
+        """See `RunSettings`."""
+        return _UNSENT
+
+    def resolved(self, strategy: str = Strategy.BALANCED) -> RunSettings:
+        """See `RunSettings`. It does not warn."""
+        if self.strategy != AUTO:
+            return self
+        values = {x.name: object.__getattribute__(self, x.name) for x in settings_of(RunSettings)}
+        values["strategy"] = str(strategy)
+        return PartlyServedSettings(**values)
+
+    def __getattribute__(self, name: str) -> Any:  # noqa: ANN401 - any attribute
+        if name in _UNSENT:
+            _warn_once(self.run_id)
+        return super().__getattribute__(name)
+
+
+@functools.cache
+def _warn_once(run_id: str) -> None:
+    logger.warning(
+        "the leader of run %s is older than release 0.5.0 and does not send these settings, so "
+        "they show their defaults instead of the run's values: %s; upgrade the synchronizers",
+        run_id,
+        ", ".join(sorted(_UNSENT)),
     )
 
 
+def settings_to_proto(settings: RunSettings) -> types_pb2.RunSettings:
+    """Returns the message with every setting that is known."""
+    fields = {field: getattr(settings, name) for name, field in _FIELDS.items()}
+    message = types_pb2.RunSettings(**fields)
+    message.strategy = settings.resolved().strategy
+    message.strategy_is_auto = settings.strategy == AUTO
+    if settings.error_feedback_decay < 1:
+        message.error_feedback = False
+    else:
+        message.ClearField("error_feedback_decay")
+    if not settings.unknown:
+        message.others_json = json.dumps({x.name: getattr(settings, x.name) for x in _OTHERS})
+    return message
+
+
 def settings_from_proto(message: types_pb2.RunSettings) -> RunSettings:
-    """Reads served settings; what learners do not need keeps its default.
+    """Reads served settings. It never loads the package of an outer optimizer.
 
     Raises:
         UsageError: if the message holds invalid settings.
     """
-    decays = message.HasField("error_feedback_decay")
-    settings = RunSettings(
-        run_id=message.run_id,
-        num_fragments=message.num_fragments,
-        sync_interval=message.sync_interval,
-        overlap=message.overlap,
-        quorum=message.quorum,
-        num_learners=message.num_learners,
-        strategy=AUTO if message.strategy_is_auto else message.strategy,
-        codec_up=message.codec_up,
-        codec_down=message.codec_down,
-        error_feedback=message.error_feedback or decays,
-        error_feedback_decay=message.error_feedback_decay if decays else 1.0,
-        total_global_steps=message.total_global_steps,
-        heartbeat_timeout_s=message.heartbeat_timeout_seconds,
-        heartbeat_interval_s=message.heartbeat_interval_seconds,
-        push_timeout_s=message.push_timeout_seconds,
-        push_floor_s=min(message.push_timeout_seconds, 1.0),
-        trainer_json=message.trainer_json,
-        lease_timeout_s=message.lease_timeout_seconds,
-        data_mode=message.data,
-        data_length=message.data_length,
-        data_lease_length=message.data_lease_length,
-    )
-    check_codecs(settings)
-    return settings
+    values = {name: getattr(message, field) for name, field in _FIELDS.items()}
+    if message.strategy_is_auto:
+        values["strategy"] = AUTO
+    if message.HasField("error_feedback_decay"):
+        values["error_feedback"] = True
+    else:
+        del values["error_feedback_decay"]
+    values["push_floor_s"] = min(message.push_timeout_seconds, 1.0)
+    check_codecs(RunSettings(**values))
+    if not message.others_json:
+        return PartlyServedSettings(**values)
+    return ServedSettings(**values | _read_others(message.others_json))
+
+
+def _read_others(text: str) -> dict[str, Any]:
+    """Checks only the types, because a newer leader may know further names and values."""
+    where = "the leader's settings"
+    try:
+        sent = dict(json.loads(text))
+    except (ValueError, TypeError, RecursionError) as error:
+        raise UsageError(
+            Reason.CONFIG_INVALID, f"{where} are no JSON object; check the synchronizer's version"
+        ) from error
+    return {x.name: parse_value(x, sent[x.name], where) for x in _OTHERS if x.name in sent}

@@ -21,6 +21,9 @@ from decoupled_diloco.values.urls import Url
 UID_KEY: Final = "run_uid"
 """The key of the uid in a run's description."""
 
+INHERITED_TOKENS_KEY: Final = "inherited_tokens"
+"""The key of a branch's `inherited_tokens`. Release 0.4.0 would refuse it as part of `Parent`."""
+
 _PARENT_KEY: Final = "parent"
 _UID_BYTES: Final = 16
 
@@ -58,6 +61,11 @@ def parent_of(description: Mapping[str, Any] | None) -> Parent | None:
     """Returns the parent of a described run; None if it is no branch."""
     fields = (description or {}).get(_PARENT_KEY)
     return None if fields is None else Parent(**fields)
+
+
+def inherited_tokens(description: Mapping[str, Any] | None) -> int:
+    """Returns the tokens that the ancestors of a described run had trained when it began."""
+    return int((description or {}).get(INHERITED_TOKENS_KEY, 0))
 
 
 def new_uid() -> str:

@@ -124,6 +124,7 @@ class Round:
         measured_h: inner steps since the last merge of the fragment, mean over contributors.
         bytes_up: bytes of outer gradients, all since the term began.
         bytes_down: bytes of updates, all since the term began.
+        run_tokens: the tokens that counted towards ``total_tokens`` then; 0 if not recorded.
         term: term in which it was committed; 0 if not recorded.
         digest: hex digest of the resulting published copy; empty if not recorded.
         synchronizer: name of the process that committed it.
@@ -140,6 +141,7 @@ class Round:
     measured_h: float | None
     bytes_up: int
     bytes_down: int
+    run_tokens: int = 0
     term: int = 0
     digest: str = ""
     synchronizer: str = "synchronizer"
@@ -297,6 +299,7 @@ def _round(values: dict[str, Any], process: str) -> Round:
         contributors=tuple(str(name) for name in values["contributors"]),
         live=tuple(str(name) for name in values["live"]),
         tokens=int(values["tokens"]),
+        run_tokens=int(values.get("run_tokens", 0)),
         measured_h=None if measured_h is None else _finite(measured_h),
         bytes_up=int(values["bytes_up"]),
         bytes_down=int(values["bytes_down"]),

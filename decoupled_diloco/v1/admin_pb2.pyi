@@ -188,6 +188,9 @@ class GetStatusResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     SITES_FIELD_NUMBER: _builtins.int
+    TOTAL_TOKENS_FIELD_NUMBER: _builtins.int
+    NUM_TOKENS_FIELD_NUMBER: _builtins.int
+    SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     state: _builtins.str
@@ -210,6 +213,12 @@ class GetStatusResponse(_message.Message):
     """
     newest_protocol_version: _builtins.int
     """Newest protocol version that this process supports; 0 if that is version 1."""
+    total_tokens: _builtins.int
+    """The run's length in tokens; 0 if it is not given that way."""
+    num_tokens: _builtins.int
+    """From a leader: tokens that all learners have trained. A branch counts its parent's too."""
+    seconds_left: _builtins.float
+    """Time until total_tokens at the rate of the last few syncs; absent while that is unknown."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership."""
@@ -293,12 +302,17 @@ class GetStatusResponse(_message.Message):
         shards: _abc.Iterable[Global___ShardStatus] | None = ...,
         warnings: _abc.Iterable[Global___RunWarning] | None = ...,
         sites: _abc.Iterable[Global___SiteStatus] | None = ...,
+        total_tokens: _builtins.int = ...,
+        num_tokens: _builtins.int = ...,
+        seconds_left: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "pace", b"pace", "replication", b"replication", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "data", b"data", "pace", b"pace", "replication", b"replication", "seconds_left", b"seconds_left", "snapshot", b"snapshot", "totals", b"totals"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left", "claim", b"claim", "data", b"data", "global_step", b"global_step", "learners", b"learners", "newest_protocol_version", b"newest_protocol_version", "num_tokens", b"num_tokens", "owners", b"owners", "pace", b"pace", "proof", b"proof", "quorum", b"quorum", "record_term", b"record_term", "replication", b"replication", "role", b"role", "rounds", b"rounds", "run_id", b"run_id", "seconds_left", b"seconds_left", "shards", b"shards", "sites", b"sites", "snapshot", b"snapshot", "state", b"state", "total_global_steps", b"total_global_steps", "total_tokens", b"total_tokens", "totals", b"totals", "uptime_seconds", b"uptime_seconds", "versions", b"versions", "waits", b"waits", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__seconds_left: _TypeAlias = _typing.Literal["seconds_left"]  # noqa: Y015
+    _WhichOneofArgType__seconds_left: _TypeAlias = _typing.Literal["_seconds_left", b"_seconds_left"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seconds_left) -> _WhichOneofReturnType__seconds_left | None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
 

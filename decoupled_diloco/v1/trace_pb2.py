@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from decoupled_diloco.v1 import types_pb2 as decoupled__diloco_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x64\x65\x63oupled_diloco/v1/trace.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"m\n\x05Trace\x12\x0f\n\x07process\x18\x01 \x01(\x06\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x30\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x1f.decoupled_diloco.v1.TraceEntry\x12\x12\n\nlocal_step\x18\x04 \x01(\x04\"\xda\x02\n\nTraceEntry\x12\x12\n\nlocal_step\x18\x01 \x01(\x04\x12+\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.BeginH\x00\x12+\n\x05\x61pply\x18\x03 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ApplyH\x00\x12\x11\n\x07\x64iscard\x18\x04 \x01(\x08H\x00\x12\x12\n\x08renumber\x18\x05 \x01(\x04H\x00\x12\x30\n\x05shard\x18\x06 \x01(\x0b\x32\x1f.decoupled_diloco.v1.ShardPlaceH\x00\x12\x30\n\x05lease\x18\x07 \x01(\x0b\x32\x1f.decoupled_diloco.v1.LeasePlaceH\x00\x12\x15\n\x0b\x62\x61tch_share\x18\x08 \x01(\x01H\x00\x12\x34\n\x07trainer\x18\t \x01(\x0b\x32!.decoupled_diloco.v1.TrainerStartH\x00\x42\x06\n\x04kind\"[\n\x08Platform\x12\x15\n\rtorch_version\x18\x01 \x01(\t\x12\x16\n\x0e\x63pu_capability\x18\x02 \x01(\t\x12\x0f\n\x07threads\x18\x03 \x01(\r\x12\x0f\n\x07kernels\x18\x04 \x01(\t\"\xa8\x01\n\x05\x42\x65gin\x12/\n\x08platform\x18\x01 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Platform\x12\x10\n\x08\x64onor_id\x18\x02 \x01(\t\x12\x15\n\rdonor_process\x18\x03 \x01(\x06\x12\x12\n\ndonor_step\x18\x04 \x01(\x04\x12\x12\n\x05saved\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x13\n\x0b\x64onor_trace\x18\x06 \x01(\x0c\x42\x08\n\x06_saved\"<\n\x05\x41pply\x12\x10\n\x08\x66ragment\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x13\n\x0bglobal_step\x18\x03 \x01(\x04\"-\n\nShardPlace\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08position\x18\x02 \x01(\x04\"A\n\nLeasePlace\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x12\n\nnum_before\x18\x03 \x01(\x04\"\xbd\x01\n\x0cTrainerStart\x12\x0e\n\x06\x64\x65vice\x18\x01 \x01(\t\x12;\n\x05\x63lock\x18\x02 \x03(\x0b\x32,.decoupled_diloco.v1.TrainerStart.ClockEntry\x12\x32\n\x08settings\x18\x03 \x01(\x0b\x32 .decoupled_diloco.v1.RunSettings\x1a,\n\nClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\".\n\x06Traced\x12\x0f\n\x07process\x18\x01 \x01(\x06\x12\x13\n\x0bnum_entries\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x64\x65\x63oupled_diloco/v1/trace.proto\x12\x13\x64\x65\x63oupled_diloco.v1\x1a\x1f\x64\x65\x63oupled_diloco/v1/types.proto\"m\n\x05Trace\x12\x0f\n\x07process\x18\x01 \x01(\x06\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x30\n\x07\x65ntries\x18\x03 \x03(\x0b\x32\x1f.decoupled_diloco.v1.TraceEntry\x12\x12\n\nlocal_step\x18\x04 \x01(\x04\"\xee\x02\n\nTraceEntry\x12\x12\n\nlocal_step\x18\x01 \x01(\x04\x12+\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1a.decoupled_diloco.v1.BeginH\x00\x12+\n\x05\x61pply\x18\x03 \x01(\x0b\x32\x1a.decoupled_diloco.v1.ApplyH\x00\x12\x11\n\x07\x64iscard\x18\x04 \x01(\x08H\x00\x12\x12\n\x08renumber\x18\x05 \x01(\x04H\x00\x12\x30\n\x05shard\x18\x06 \x01(\x0b\x32\x1f.decoupled_diloco.v1.ShardPlaceH\x00\x12\x30\n\x05lease\x18\x07 \x01(\x0b\x32\x1f.decoupled_diloco.v1.LeasePlaceH\x00\x12\x15\n\x0b\x62\x61tch_share\x18\x08 \x01(\x01H\x00\x12\x34\n\x07trainer\x18\t \x01(\x0b\x32!.decoupled_diloco.v1.TrainerStartH\x00\x12\x12\n\x08progress\x18P \x01(\x01H\x00\x42\x06\n\x04kind\"[\n\x08Platform\x12\x15\n\rtorch_version\x18\x01 \x01(\t\x12\x16\n\x0e\x63pu_capability\x18\x02 \x01(\t\x12\x0f\n\x07threads\x18\x03 \x01(\r\x12\x0f\n\x07kernels\x18\x04 \x01(\t\"\xa8\x01\n\x05\x42\x65gin\x12/\n\x08platform\x18\x01 \x01(\x0b\x32\x1d.decoupled_diloco.v1.Platform\x12\x10\n\x08\x64onor_id\x18\x02 \x01(\t\x12\x15\n\rdonor_process\x18\x03 \x01(\x06\x12\x12\n\ndonor_step\x18\x04 \x01(\x04\x12\x12\n\x05saved\x18\x05 \x01(\x0cH\x00\x88\x01\x01\x12\x13\n\x0b\x64onor_trace\x18\x06 \x01(\x0c\x42\x08\n\x06_saved\"<\n\x05\x41pply\x12\x10\n\x08\x66ragment\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x13\n\x0bglobal_step\x18\x03 \x01(\x04\"-\n\nShardPlace\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x10\n\x08position\x18\x02 \x01(\x04\"A\n\nLeasePlace\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x10\n\x08position\x18\x02 \x01(\x04\x12\x12\n\nnum_before\x18\x03 \x01(\x04\"\xbd\x01\n\x0cTrainerStart\x12\x0e\n\x06\x64\x65vice\x18\x01 \x01(\t\x12;\n\x05\x63lock\x18\x02 \x03(\x0b\x32,.decoupled_diloco.v1.TrainerStart.ClockEntry\x12\x32\n\x08settings\x18\x03 \x01(\x0b\x32 .decoupled_diloco.v1.RunSettings\x1a,\n\nClockEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\".\n\x06Traced\x12\x0f\n\x07process\x18\x01 \x01(\x06\x12\x13\n\x0bnum_entries\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,21 +37,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TRACE']._serialized_start=89
   _globals['_TRACE']._serialized_end=198
   _globals['_TRACEENTRY']._serialized_start=201
-  _globals['_TRACEENTRY']._serialized_end=547
-  _globals['_PLATFORM']._serialized_start=549
-  _globals['_PLATFORM']._serialized_end=640
-  _globals['_BEGIN']._serialized_start=643
-  _globals['_BEGIN']._serialized_end=811
-  _globals['_APPLY']._serialized_start=813
-  _globals['_APPLY']._serialized_end=873
-  _globals['_SHARDPLACE']._serialized_start=875
-  _globals['_SHARDPLACE']._serialized_end=920
-  _globals['_LEASEPLACE']._serialized_start=922
-  _globals['_LEASEPLACE']._serialized_end=987
-  _globals['_TRAINERSTART']._serialized_start=990
-  _globals['_TRAINERSTART']._serialized_end=1179
-  _globals['_TRAINERSTART_CLOCKENTRY']._serialized_start=1135
-  _globals['_TRAINERSTART_CLOCKENTRY']._serialized_end=1179
-  _globals['_TRACED']._serialized_start=1181
-  _globals['_TRACED']._serialized_end=1227
+  _globals['_TRACEENTRY']._serialized_end=567
+  _globals['_PLATFORM']._serialized_start=569
+  _globals['_PLATFORM']._serialized_end=660
+  _globals['_BEGIN']._serialized_start=663
+  _globals['_BEGIN']._serialized_end=831
+  _globals['_APPLY']._serialized_start=833
+  _globals['_APPLY']._serialized_end=893
+  _globals['_SHARDPLACE']._serialized_start=895
+  _globals['_SHARDPLACE']._serialized_end=940
+  _globals['_LEASEPLACE']._serialized_start=942
+  _globals['_LEASEPLACE']._serialized_end=1007
+  _globals['_TRAINERSTART']._serialized_start=1010
+  _globals['_TRAINERSTART']._serialized_end=1199
+  _globals['_TRAINERSTART_CLOCKENTRY']._serialized_start=1155
+  _globals['_TRAINERSTART_CLOCKENTRY']._serialized_end=1199
+  _globals['_TRACED']._serialized_start=1201
+  _globals['_TRACED']._serialized_end=1247
 # @@protoc_insertion_point(module_scope)

@@ -70,6 +70,7 @@ class TraceEntry(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     BATCH_SHARE_FIELD_NUMBER: _builtins.int
     TRAINER_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     local_step: _builtins.int
     """After this local step, and before the next."""
     discard: _builtins.bool
@@ -78,6 +79,8 @@ class TraceEntry(_message.Message):
     """A Join raised the local step to this number, without training."""
     batch_share: _builtins.float
     """Steps train on this share of a batch from now on: above 0, at most 1."""
+    progress: _builtins.float
+    """In a run with total_tokens: the learner's progress from now on, from 0 to 1."""
     @_builtins.property
     def begin(self) -> Global___Begin:
         """The process begins to train; always first."""
@@ -110,12 +113,13 @@ class TraceEntry(_message.Message):
         lease: Global___LeasePlace | None = ...,
         batch_share: _builtins.float = ...,
         trainer: Global___TrainerStart | None = ...,
+        progress: _builtins.float = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "batch_share", b"batch_share", "begin", b"begin", "discard", b"discard", "kind", b"kind", "lease", b"lease", "renumber", b"renumber", "shard", b"shard", "trainer", b"trainer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "batch_share", b"batch_share", "begin", b"begin", "discard", b"discard", "kind", b"kind", "lease", b"lease", "progress", b"progress", "renumber", b"renumber", "shard", b"shard", "trainer", b"trainer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "batch_share", b"batch_share", "begin", b"begin", "discard", b"discard", "kind", b"kind", "lease", b"lease", "local_step", b"local_step", "renumber", b"renumber", "shard", b"shard", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply", b"apply", "batch_share", b"batch_share", "begin", b"begin", "discard", b"discard", "kind", b"kind", "lease", b"lease", "local_step", b"local_step", "progress", b"progress", "renumber", b"renumber", "shard", b"shard", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["begin", "apply", "discard", "renumber", "shard", "lease", "batch_share", "trainer"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["begin", "apply", "discard", "renumber", "shard", "lease", "batch_share", "trainer", "progress"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

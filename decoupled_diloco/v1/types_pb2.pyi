@@ -143,6 +143,8 @@ class Clock(_message.Message):
     PROCESS_FIELD_NUMBER: _builtins.int
     CHECKPOINT_PROGRESS_FIELD_NUMBER: _builtins.int
     FRESH_AT_FIELD_NUMBER: _builtins.int
+    NUM_TOKENS_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
     sender: _builtins.str
     """The sender's learner id or leader id."""
     term: _builtins.int
@@ -159,6 +161,10 @@ class Clock(_message.Message):
     """From a learner: changes while it copies or writes a snapshot's checkpoint; otherwise 0."""
     fresh_at: _builtins.int
     """From a donor of inner state: the global step at which that state was last fresh."""
+    num_tokens: _builtins.int
+    """From a leader: the tokens that all learners had trained when it committed own_step."""
+    is_final: _builtins.bool
+    """From a leader: true if own_step is the last global step of the run."""
     @_builtins.property
     def known_global_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Global step of the version known of each fragment, by index; empty before the first."""
@@ -174,10 +180,12 @@ class Clock(_message.Message):
         process: _builtins.int = ...,
         checkpoint_progress: _builtins.int = ...,
         fresh_at: _builtins.int = ...,
+        num_tokens: _builtins.int = ...,
+        is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "fresh_at", b"fresh_at", "known_global_steps", b"known_global_steps", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoint_progress", b"checkpoint_progress", "fresh_at", b"fresh_at", "is_final", b"is_final", "known_global_steps", b"known_global_steps", "num_tokens", b"num_tokens", "own_step", b"own_step", "process", b"process", "sender", b"sender", "snapshot", b"snapshot", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -354,6 +362,7 @@ class RunSettings(_message.Message):
     ERROR_FEEDBACK_FIELD_NUMBER: _builtins.int
     STRATEGY_IS_AUTO_FIELD_NUMBER: _builtins.int
     ERROR_FEEDBACK_DECAY_FIELD_NUMBER: _builtins.int
+    OTHERS_JSON_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     num_fragments: _builtins.int
@@ -402,6 +411,10 @@ class RunSettings(_message.Message):
     """If present, learners add this fraction of what the codec lost, and `error_feedback` is false.
     A learner that does not know this field therefore adds nothing, which a tape can reproduce.
     """
+    others_json: _builtins.str
+    """Every setting that has no field above, as a JSON object by name. Readers ignore names that they
+    do not know. Empty before release 0.5.0.
+    """
     def __init__(
         self,
         *,
@@ -426,10 +439,11 @@ class RunSettings(_message.Message):
         error_feedback: _builtins.bool = ...,
         strategy_is_auto: _builtins.bool = ...,
         error_feedback_decay: _builtins.float | None = ...,
+        others_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay", "error_feedback_decay", b"error_feedback_decay"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay", "codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "error_feedback_decay", b"error_feedback_decay", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "strategy_is_auto", b"strategy_is_auto", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay", "codec_down", b"codec_down", "codec_up", b"codec_up", "data", b"data", "data_lease_length", b"data_lease_length", "data_length", b"data_length", "error_feedback", b"error_feedback", "error_feedback_decay", b"error_feedback_decay", "heartbeat_interval_seconds", b"heartbeat_interval_seconds", "heartbeat_timeout_seconds", b"heartbeat_timeout_seconds", "lease_timeout_seconds", b"lease_timeout_seconds", "num_fragments", b"num_fragments", "num_learners", b"num_learners", "others_json", b"others_json", "overlap", b"overlap", "push_timeout_seconds", b"push_timeout_seconds", "quorum", b"quorum", "run_id", b"run_id", "strategy", b"strategy", "strategy_is_auto", b"strategy_is_auto", "sync_interval", b"sync_interval", "total_global_steps", b"total_global_steps", "trainer_json", b"trainer_json"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__error_feedback_decay: _TypeAlias = _typing.Literal["error_feedback_decay"]  # noqa: Y015
     _WhichOneofArgType__error_feedback_decay: _TypeAlias = _typing.Literal["_error_feedback_decay", b"_error_feedback_decay"]  # noqa: Y015

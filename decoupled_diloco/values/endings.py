@@ -1,8 +1,8 @@
-"""Decides whether scripts ended long before their run, for the leader and the launchers alike."""
+"""How far a run is from its end, for the leader, the learners and the launchers alike."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 SCRIPT_ENDED: Final = "done"
 """The reason with which a learner leaves if its script ended by itself."""
@@ -12,14 +12,55 @@ LOOP_ADVICE: Final = "iterate over learner.batches(loader), or loop until learne
 _ENOUGH_PERCENT: Final = 90
 
 
-def is_early(global_step: int, total_global_steps: int) -> bool:
-    """Whether a global step lies long before the last. It never does in a run without an end."""
-    return 100 * global_step < _ENOUGH_PERCENT * total_global_steps
+class RunProgress(NamedTuple):
+    """A position in a run, whose length is given in global steps, in tokens or not at all.
 
+    Attributes:
+        global_step: the position.
+        last_step: the run's last global step, or 0 if it has none. A run with ``total_tokens``
+            has none until that step is committed.
+        num_tokens: the tokens that all learners had trained at this position.
+        total_tokens: the run's setting.
+    """
 
-def describe_early_end(who: str, global_step: int, total_global_steps: int) -> str:
-    """Returns the cause and the remedy."""
-    return (
-        f"{who} ended at global step {global_step} of {total_global_steps}; to train to the end, "
-        f"{LOOP_ADVICE}"
-    )
+    global_step: int = 0
+    last_step: int = 0
+    num_tokens: int = 0
+    total_tokens: int = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether this is the end of the run."""
+        return 0 < self.last_step <= self.global_step
+
+    @property
+    def share(self) -> float:
+        """From 0 to 1, which only the end reaches. It stays 0 in a run without an end."""
+        done, total = self._fraction()
+        return done / total if total else 0.0
+
+    @property
+    def is_early(self) -> bool:
+        """Whether this lies long before the end. It never does in a run without one."""
+        done, total = self._fraction()
+        return 100 * done < _ENOUGH_PERCENT * total
+
+    def step_of(self, num_steps: int) -> int:
+        """Returns the step of a schedule whose ``num_steps`` span a run with an end."""
+        done, total = self._fraction()
+        return int(num_steps * done // total)
+
+    def describe_early_end(self, who: str) -> str:
+        """Returns the cause and the remedy."""
+        where = f"at global step {self.global_step} of {self.last_step}"
+        if self.total_tokens:
+            where = f"after {self.num_tokens:,} of {self.total_tokens:,} tokens"
+        return f"{who} ended {where}; to train to the end, {LOOP_ADVICE}"
+
+    def _fraction(self) -> tuple[int, int]:
+        if self.is_complete:
+            return 1, 1
+        if self.total_tokens:
+            # A loop that waits for 1 must not leave while the last rounds still need it.
+            return min(self.num_tokens, self.total_tokens - 1), self.total_tokens
+        return self.global_step, self.last_step

@@ -18,7 +18,7 @@ from rich.table import Column, Table
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.config.loading import click_options, load_settings
-from decoupled_diloco.config.spellings import TIME
+from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
@@ -30,7 +30,13 @@ from diloco_fleet.planning.chart_values import (
 )
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
-from diloco_fleet.planning.planner import GOODPUT_GIVEN_UP, Option, recommend, survey
+from diloco_fleet.planning.planner import (
+    GOODPUT_GIVEN_UP,
+    Option,
+    recommend,
+    survey,
+    tokens_per_second,
+)
 from diloco_fleet.planning.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
 from diloco_fleet.planning.relays import SiteSizing, size_site
 from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
@@ -53,7 +59,7 @@ in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: 
 _VALUES_NOTE: Final = """\
 Values for the Helm chart, computed by `diloco plan` for a model that is sharded over a learner's
 ranks and trained with AdamW in fp32. Give Helm a second file after this one, with your image,
-command, run.total_global_steps, checkpoints.location and snapshots.location, and with
+command, the run's length, checkpoints.location and snapshots.location, and with
 hub.addresses if there are datacenters. See docs/helm.md."""
 _LEADER_WARNING: Final = """\
 warning: the chart exposes no shard, so the sites' traffic passes through the leader. That is work
@@ -123,7 +129,7 @@ class _Plan(NamedTuple):
 @click.option("--gpus-per-node", type=_POSITIVE, default=8, help="for --values [default: 8]")
 @click_options(Hub)
 @click_options(Hosts)
-@fleet_options(of_run=["outer_optimizer"])
+@fleet_options(of_run=["outer_optimizer", "total_tokens"])
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], sites: int | None, show_all: bool, as_json: bool, png: Path | None,
@@ -179,7 +185,28 @@ def _document(plan: _Plan) -> dict[str, object]:
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
         "measured": _MEASURED,
+        **({"days": _days(plan)} if plan.run.total_tokens else {}),
     }
+
+
+def _days(plan: _Plan) -> float | None:
+    """Returns how long ``total_tokens`` take; None if no simulated step was completed."""
+    rate = tokens_per_second(plan.model, plan.sized.applied_to(plan.run))
+    return plan.run.total_tokens / rate / DAY_S if rate else None
+
+
+def _length_text(plan: _Plan) -> str:
+    model = plan.model
+    if (days := _days(plan)) is None:
+        return "No step was completed, so the run's days are unknown; give a longer --duration."
+    time = f"{days:,.1f} days" if days >= 1 else f"{24 * days:.2g} hours"
+    return textwrap.fill(
+        f"{with_unit(plan.run.total_tokens, TOKENS)} tokens take {time} with M = "
+        f"{plan.sized.num_learners}, including failures, if each learner trains --batch-size "
+        f"{model.batch_size} times --sequence-length {model.sequence_length} tokens per step.",
+        100,
+        break_on_hyphens=False,
+    )
 
 
 def _print(plan: _Plan, *, show_all: bool) -> None:
@@ -192,6 +219,8 @@ def _print(plan: _Plan, *, show_all: bool) -> None:
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")
+    if run.total_tokens:
+        click.echo(f"{_length_text(plan)}\n")
     click.echo(_sources_text(sizing))
 
 
@@ -222,7 +251,11 @@ def _check_fits(best: Option | None, sizing: Sizing) -> None:
 def _write_values(path: Path, plan: _Plan, gpus_per_node: int, sites: int | None) -> None:
     model, run, hub, hosts, _, best, sized, sizing, site = plan
     _check_fits(best, sizing)
-    chosen = replace(sized.applied_to(run), total_global_steps=run.total_global_steps)
+    chosen = replace(
+        sized.applied_to(run),
+        total_global_steps=run.total_global_steps,
+        total_tokens=run.total_tokens,
+    )
     values = chart_values(
         model, chosen, sizing, sized.rank, gpus_per_node=gpus_per_node, num_sites=sites, site=site
     )

@@ -19,9 +19,10 @@ from decoupled_diloco.config.flags import INTEGER, KEYWORD
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
-from decoupled_diloco.values.endings import LOOP_ADVICE, describe_early_end, is_early
+from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
@@ -54,7 +55,7 @@ from diloco_fleet.local.supervisor import (
     describe_log_tail,
 )
 from diloco_fleet.local.user_command import describe_command, directory_on_resume
-from diloco_fleet.report.records import Round, last_outcome, last_round
+from diloco_fleet.report.records import Round, last_outcome, last_round, tokens_at_completion
 from diloco_fleet.report.text import summary_lines
 from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import (
@@ -70,8 +71,8 @@ from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
 
 _MAIN_OPTIONS = (
-    *("num_learners", "total_global_steps", "run_id", "resume", "config", "integration"),
-    *("device", "sync_interval", "codec_up", "standby", "preset", "data"),
+    *("num_learners", "total_tokens", "total_global_steps", "run_id", "resume", "config"),
+    *("integration", "device", "sync_interval", "codec_up", "standby", "preset", "data"),
 )
 
 
@@ -107,6 +108,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     type=INTEGER,
     help="length of the run, T; 0 runs until stopped [default: 800]",
 )
+@click_options(RunSettings, include=("total_tokens",))
 @_grouped_options
 @click.option(
     "--name", "--run-id", "run_id", help="id of the run [default: the date and a random word]"
@@ -191,9 +193,9 @@ def command(
         given = settings
         if snapshot is not None and not resume and source is None:
             given, source = _source_of_new_run(settings)
-        total, is_shipped = given.run.value.total_global_steps, not given.command
-        if resume and snapshot is None and has_ended(files, total, needs_model=is_shipped):
-            return _nothing_to_resume(files)
+        run = given.run.value
+        if resume and snapshot is None and has_ended(files, run, needs_model=not given.command):
+            return _nothing_to_resume(files, run)
         check_machine(given, os.environ)
         resolved = with_corpus(files, given)
         if resume:
@@ -310,7 +312,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         ),
         bounds=Bounds(drain_s=fleet.time_to_kill_s, finish_s=fleet.finish_s),
         journal=journal,
-        is_complete=lambda: is_complete(files, resolved.run.value.total_global_steps),
+        is_complete=lambda: is_complete(files, resolved.run.value),
         gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
     )
     with closing(journal), hold_run(files):
@@ -343,8 +345,12 @@ def _gives_up(resolved: Resolved, poller: StatusPoller, num_learners: int) -> bo
         resolved.fleet.value.fail_if_ended_early
         and status is not None
         and num_learners < status.quorum
-        and is_early(status.global_step, resolved.run.value.total_global_steps)
+        and _progress(resolved.run.value, status.global_step, status.num_tokens).is_early
     )
+
+
+def _progress(run: RunSettings, global_step: int, num_tokens: int) -> RunProgress:
+    return RunProgress(global_step, run.total_global_steps, num_tokens, run.total_tokens)
 
 
 def _explain_early_end(resolved: Resolved, newest: Round | None, screen: Screen) -> None:
@@ -359,9 +365,10 @@ def _explain_early_end(resolved: Resolved, newest: Round | None, screen: Screen)
             "every learner ended before the first round was merged, so the fleet's model is "
             f"untrained; {LOOP_ADVICE}",
         )
-    if total := resolved.run.value.total_global_steps:
-        message = describe_early_end("the commands", newest.global_step, total)
-        if resolved.fleet.value.fail_if_ended_early and is_early(newest.global_step, total):
+    if resolved.run.value.has_end:
+        progress = _progress(resolved.run.value, newest.global_step, newest.run_tokens)
+        message = progress.describe_early_end("the commands")
+        if resolved.fleet.value.fail_if_ended_early and progress.is_early:
             raise DilocoError(Reason.ENDED_EARLY, message)
         screen.show(message)
 
@@ -400,27 +407,35 @@ def _supervise(
     return outcome
 
 
-def is_complete(files: RunFiles, total_global_steps: int) -> bool:
+def is_complete(files: RunFiles, run: RunSettings) -> bool:
     """Whether a synchronizer has committed the last global step."""
+    if run.total_tokens:
+        return run.total_tokens <= tokens_at_completion(files.metrics)
     newest = last_round(files.metrics)
-    return newest is not None and 0 < total_global_steps <= newest.global_step
+    return newest is not None and 0 < run.total_global_steps <= newest.global_step
 
 
-def has_ended(files: RunFiles, total_global_steps: int, *, needs_model: bool = True) -> bool:
+def has_ended(files: RunFiles, run: RunSettings, *, needs_model: bool = True) -> bool:
     """Whether a run is complete and the evaluator, if it has one, has exported its model."""
     return (
-        is_complete(files, total_global_steps)
+        is_complete(files, run)
         and last_outcome(files.metrics) == "complete"
         and (files.model.is_dir() or not needs_model)
     )
 
 
-def _nothing_to_resume(files: RunFiles) -> int:
-    newest = last_round(files.metrics)
-    assert newest is not None
+def _nothing_to_resume(files: RunFiles, run: RunSettings) -> int:
+    if run.total_tokens:
+        end = f"{tokens_at_completion(files.metrics):,} tokens"
+        flag = "--total-tokens"
+    else:
+        newest = last_round(files.metrics)
+        assert newest is not None
+        end = f"global step {newest.global_step}"
+        flag = "--global-steps"
     click.echo(
-        f"already complete at global step {newest.global_step}: {files.root}; a higher "
-        "--global-steps continues it, and --snapshot restores an earlier state"
+        f"already complete at {end}: {files.root}; a higher "
+        f"{flag} continues it, and --snapshot restores an earlier state"
     )
     if not files.report.is_file():
         finish(files, open_screen(Console(), click.echo), "complete")

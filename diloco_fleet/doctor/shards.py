@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
@@ -82,7 +83,10 @@ def _check(security: Security, run: RunSettings, target: _Target) -> Finding:
     if shard is None:
         return Finding(Check.SHARDS, detail, values)
     found = Finding(Check.SHARDS, f"{detail}: {shard_text(shard)}", values)
-    usual = round(costs.PROCESS_BYTES + costs.memory_bytes(run) * shard.num_parameters)
+    try:
+        usual = round(costs.PROCESS_BYTES + costs.memory_bytes(run) * shard.num_parameters)
+    except MissingOptimizerError:  # Only the hub needs its package, which knows the size.
+        return found
     if 0 < shard.info.memory_limit_bytes < usual:
         return found.warn(f"it usually needs {size(usual)}: give it more, or use more shards")
     return found

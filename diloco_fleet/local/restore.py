@@ -81,7 +81,7 @@ def branch_from(
     skip_data: str | None = None,
 ) -> str:
     """Begins a new run at a snapshot in ``source``, and returns a summary. See `resume_from`."""
-    from synchronizer_server.node.branch import branch_stores
+    from synchronizer_server.node.branch import branch_stores, tokens_at
     from synchronizer_server.node.restore import choose, complete_snapshots
 
     run, fleet = resolved.run.value, resolved.fleet.value
@@ -91,6 +91,12 @@ def branch_from(
             Reason.CONFIG_CONFLICT,
             f"the branch would begin at global step {name.global_step} and end at "
             f"{run.total_global_steps}; give a higher --global-steps, which counts the parent's",
+        )
+    if run.total_tokens and run.total_tokens <= (num_tokens := tokens_at(source / str(name), name)):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the branch would begin after {num_tokens:,} tokens and end at {run.total_tokens:,}; "
+            "give a higher --total-tokens, which counts the parent's",
         )
     stores = [x for x in (files.store_of(0), files.store_of(1)) if x.exists()]
     own = fleet.snapshots or files.snapshots

@@ -235,6 +235,8 @@ class FleetSettings(LauncherSettings):
         return factors
 
 
+_LONGEST_SCHEDULE: Final = 1 << 40
+
 _NEVER_CHOSEN: Final = frozenset({"trainer.num_shards", "trainer.corpus_hash", "run.data_length"})
 """Settings in a run's file that are derived from other settings."""
 
@@ -395,7 +397,9 @@ def resolve(
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
     implied = {"run_id": default_run_id, "total_global_steps": TrainSettings().total_global_steps}
-    run = _load("run", sources, implied)
+    replaced = _replaced_length(sources)
+    implied |= dict.fromkeys(replaced, 0)
+    run = _load("run", sources, implied, replaced)
     if run.value.trainer_json:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -404,7 +408,7 @@ def resolve(
     trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
         implied["outer_optimizer"] = "isoloco"
-        run = _load("run", sources, implied)
+        run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
     fleet.value.slow_factors(run.value.num_learners)
     _check_sites(fleet, run.value.num_learners)
@@ -414,6 +418,22 @@ def resolve(
 
     check_codecs(run.value)
     return Resolved(run=run, trainer=trainer, fleet=fleet, notes=(*warnings, *notes))
+
+
+def _replaced_length(sources: _Sources) -> frozenset[str]:
+    """Returns the setting for the run's length that gives way to the other, if one does.
+
+    The first source with a length decides its unit, so a flag replaces a file's length in any unit.
+    """
+    variables = {name.removeprefix(ENV_PREFIX).lower(): x for name, x in sources.environ.items()}
+    files = _read(sources.file, "run"), _read(sources.stored, "run")
+    for values in (sources.flags, variables, *files):
+        has_steps = values.get("total_global_steps") is not None
+        if values.get("total_tokens") not in (None, 0, "0"):
+            return frozenset() if has_steps else frozenset({"total_global_steps"})
+        if has_steps:
+            return frozenset({"total_tokens"})
+    return frozenset()
 
 
 def _check_sites(fleet: Loaded[FleetSettings], num_learners: int) -> None:
@@ -583,6 +603,11 @@ def _load_trainer(
         "warmup_steps": _warmup(num_steps),
         "num_shards": run.num_learners,
     }
+    if run.total_tokens:
+        # The length needs the batch, so this first load must accept any warm-up.
+        longest = implied | {"total_global_steps": _LONGEST_SCHEDULE, "warmup_steps": 0}
+        num_steps = _planned_steps(run, _load("trainer", sources, longest, followed).value)
+        implied |= {"total_global_steps": num_steps, "warmup_steps": _warmup(num_steps)}
     trainer = _load("trainer", sources, implied, followed)
     if of_model := trainer.value.implied_defaults():
         trainer = _load("trainer", sources, implied | of_model, followed)
@@ -599,6 +624,13 @@ def _load_trainer(
     return trainer, tuple(notes)
 
 
+def _planned_steps(run: RunSettings, trainer: TrainSettings) -> int:
+    """Returns the global steps that ``total_tokens`` take if every learner keeps the pace."""
+    per_sample = 1 if preset_named(trainer.preset).patches_per_side else trainer.sequence_length
+    per_sync = run.num_learners * run.sync_interval * trainer.batch_size * per_sample
+    return min(math.ceil(run.total_tokens * run.num_fragments / per_sync), _LONGEST_SCHEDULE)
+
+
 def _warmup(num_steps: int) -> int:
     """The warm-up of a schedule where none is given."""
     return min(TrainSettings().warmup_steps, num_steps // 10)
@@ -613,7 +645,10 @@ def _followed(file: Path | None, run: RunSettings) -> frozenset[str]:
     if file is None or not run.total_global_steps:
         return frozenset()
     in_file = {section: _read(file, section) for section in ("run", "trainer")}
-    before = in_file["run"].get("total_global_steps")
+    # A schedule that was spread over tokens had the run's length too.
+    before = in_file["trainer" if in_file["run"].get("total_tokens") else "run"].get(
+        "total_global_steps"
+    )
     if (
         not isinstance(before, int)
         or before == run.total_global_steps

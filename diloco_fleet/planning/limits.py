@@ -24,6 +24,12 @@ def check_run(run: RunSettings) -> None:
             Reason.CONFIG_CONFLICT,
             "data leases and snapshots are not simulated at scale; unset data_mode, snapshot_every",
         )
+    if run.total_tokens:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "a simulation ends at --duration or --total-global-steps; unset total_tokens, or let "
+            "`diloco plan` compute how long they take",
+        )
     for name, most in _MOST_OF_RUN.items():
         if (value := getattr(run, name)) > most:
             raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value}; at most {most:g} here")

@@ -17,7 +17,7 @@ from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.planning.simulate import make_timelines, simulate
 from diloco_fleet.planning.sizing import with_scavenged
-from diloco_fleet.planning.timeline import Timeline
+from diloco_fleet.planning.timeline import Span, Timeline
 from synchronizer_server.capacity import costs
 
 LEARNERS: Final = (1, 2, 4, 8, 16, 32, 64)
@@ -73,7 +73,7 @@ class Option:
 def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
     return replace(
         run, num_learners=count, quorum=quorum, sync_interval=interval, codec_up=codec,
-        codec_down=codec, total_global_steps=0,
+        codec_down=codec, total_global_steps=0, total_tokens=0,
     )  # fmt: skip
 
 
@@ -105,7 +105,7 @@ def survey(
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
     codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
-    check_run(replace(run, sync_interval=max([run.sync_interval, *intervals])))
+    check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
     for count in _learner_counts(model, hosts, learners):
         timelines = make_timelines(model, count)
@@ -183,9 +183,24 @@ def _intervals(model: FleetModel, run: RunSettings, hosts: Hosts) -> list[int]:
 def _availability(
     model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]
 ) -> Availability:
-    late_s = usual_recovery_s(model, run)
-    training = [[(min(a + late_s, b) if a else a, b) for a, b in x.alive] for x in timelines]
+    training = [_training_spans(model, run, x) for x in timelines]
     return measure_availability(timelines, training, model.duration)
+
+
+def _training_spans(model: FleetModel, run: RunSettings, timeline: Timeline) -> list[Span]:
+    """Returns the spans in which a learner's process runs and has recovered."""
+    late_s = usual_recovery_s(model, run)
+    return [(min(a + late_s, b) if a else a, b) for a, b in timeline.alive]
+
+
+def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
+    """Returns the mean throughput of all learners, with their failures and slowdowns."""
+    num_samples = sum(
+        int(x.samples[slice(*x.ends.searchsorted(span, side="right"))].sum())
+        for x in make_timelines(model, run.num_learners)
+        for span in _training_spans(model, run, x)
+    )
+    return num_samples * model.sequence_length / model.duration
 
 
 def _size(model: FleetModel, run: RunSettings, hosts: Hosts, available: Availability) -> Option:

@@ -36,7 +36,7 @@ class Trainee(Protocol):
         """The state besides the parameters that a donor sends or a checkpoint stores."""
 
     def follow(self, entry: TraceEntry) -> None:
-        """Applies a trace entry of kind begin, shard, lease, batch_share or trainer."""
+        """Applies a trace entry of kind begin, shard, lease, batch_share, progress or trainer."""
 
     def step(self, global_step: int) -> int:
         """Trains one inner step and returns its tokens. ``global_step`` is the newest update."""

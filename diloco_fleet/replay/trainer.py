@@ -29,6 +29,7 @@ class ShippedTrainee:
 
     def __init__(self, setup: Setup, device: torch.device) -> None:
         self._device = device
+        self._progress = 0.0
         self._build(setup)
 
     def _build(self, setup: Setup) -> None:
@@ -54,6 +55,8 @@ class ShippedTrainee:
                 self._leased.places[place.num_before] = place.epoch, place.position
             case "batch_share":
                 self._share = entry.batch_share
+            case "progress":
+                self._progress = entry.progress
             case "trainer":
                 self._adopt(settings_from_proto(entry.trainer.settings))
                 self._clock.restore(entry.trainer.clock)
@@ -74,7 +77,10 @@ class ShippedTrainee:
         size = min(max(round(wanted), 1), len(inputs))
         self._owed = max(wanted - size, -0.5)
         batch = inputs[:size].to(self._device), targets[:size].to(self._device)
-        rate = learning_rate_at(self._clock.read(global_step), self._setup.trainer)
+        position = self._clock.read(global_step)
+        if self._setup.run.total_tokens:
+            position = self._progress * self._setup.trainer.total_global_steps
+        rate = learning_rate_at(position, self._setup.trainer)
         inner_step(self._model, self._optimizer, batch, rate, self._setup.trainer)
         return batch[1].numel()
 

@@ -39,6 +39,7 @@ __all__ = [
     "last_step",
     "parse_metrics",
     "read_metrics",
+    "tokens_at_completion",
 ]
 
 _SUFFIX: Final = ".jsonl"
@@ -149,9 +150,24 @@ def last_round(folder: Path) -> Round | None:
 
     None without any near the end of the synchronizers' files.
     """
-    names = filter(is_synchronizer, _processes(folder))
-    rounds = parse_metrics({name: _tail(folder / f"{name}{_SUFFIX}") for name in names}).rounds
+    rounds = _synchronizer_tails(folder).rounds
     return rounds[-1] if rounds else None
+
+
+def tokens_at_completion(folder: Path) -> int:
+    """Returns the tokens with which a leader completed the run; 0 if a round has followed."""
+    tails = _synchronizer_tails(folder)
+    ends = [x for marks in tails.marks.values() for x in marks if x.kind == "complete"]
+    end = max(ends, key=lambda x: x.time, default=None)
+    if end is None or any(x.time > end.time for x in tails.rounds):
+        return 0
+    num_tokens = end.values.get("num_tokens")
+    return num_tokens if isinstance(num_tokens, int) else 0
+
+
+def _synchronizer_tails(folder: Path) -> RunMetrics:
+    names = filter(is_synchronizer, _processes(folder))
+    return parse_metrics({name: _tail(folder / f"{name}{_SUFFIX}") for name in names})
 
 
 def last_outcome(folder: Path) -> str | None:

@@ -142,7 +142,9 @@ def _draw(
             profile, drawn = Profile.RELAYS, replace(drawn, quarantine_after=1)
         if not (is_hub_lost or has_shards) and rng.random() < 0.3:
             num_synchronizers = 1
-    drawn = replace(drawn, **settings)
+    # It has a generator of its own, so that it changes no seed's faults.
+    weighting = random.Random(f"weighting {seed}").choice(("paper", "paper", "tokens"))
+    drawn = replace(drawn, **{"weighting": weighting, **settings})
     fleet = Fleet(drawn, num_synchronizers, rng, num_shards, sites=sites, num_relays=num_relays)
     faults = LostHub(fleet, rng) if is_hub_lost else kind(fleet, rng, profile)
     return profile, fleet, faults

@@ -12,6 +12,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from decoupled_diloco.config.fields import with_unit
+from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
@@ -90,6 +92,8 @@ class Eta:
         if status is None or not moving or status.state in ("draining", "complete"):
             self._seen.clear()
             return None
+        if status.HasField("seconds_left"):
+            return status.seconds_left
         return self.estimate(now, status.global_step, status.total_global_steps)
 
     def estimate(self, now: float, global_step: int, total: int) -> float | None:
@@ -253,15 +257,29 @@ def process_table(processes: Mapping[str, tuple[str, int]]) -> Table:
 def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> RenderableType:
     total = status.total_global_steps
     counts = f"global step {status.global_step}" + (f" / {total}" if total else "")
+    done = status.global_step
+    if tokens := _tokens_text(status):
+        counts += f"   {tokens}"
+        done = status.num_tokens
+        total = status.total_tokens
     if not total:
         return Text(counts)
     row = Table.grid(padding=(0, 1))
     remaining = "" if eta_s is None else f"about {duration(eta_s)} to go"
     row.add_row(
-        counts, ProgressBar(total=total, completed=min(status.global_step, total), width=30),
-        f"{status.global_step / total:.0%}", remaining,
+        counts, ProgressBar(total=total, completed=min(done, total), width=30),
+        f"{done / total:.0%}", remaining,
     )  # fmt: skip
     return row
+
+
+def _tokens_text(status: admin_pb2.GetStatusResponse) -> str:
+    """Returns the progress of a run with ``total_tokens``, which only its leader knows."""
+    if not status.total_tokens or status.role != LEADING:
+        return ""
+    return (
+        f"tokens {with_unit(status.num_tokens, TOKENS)} / {with_unit(status.total_tokens, TOKENS)}"
+    )
 
 
 def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
@@ -331,6 +349,8 @@ def plain_line(scene: Scene) -> str:
         return f"{_phase(scene)}: waiting for the synchronizer to answer"
     total = f"/{status.total_global_steps}" if status.total_global_steps else ""
     parts = [f"global step {status.global_step}{total}"]
+    if tokens := _tokens_text(status):
+        parts.append(tokens)
     if scene.eta_s is not None:
         parts.append(f"about {duration(scene.eta_s)} to go")
     live = [learner for learner in status.learners if learner.state == "live"]

@@ -17,7 +17,8 @@ datacenter: local
 datacenters: {}
 
 # Section [run] of docs/configuration.md. num_learners defaults to all learners, and data_mode to
-# shards with a command and to leases without. total_global_steps: 0 trains until you stop the run.
+# shards with a command and to leases without. total_tokens, such as 20B, replaces the 800 global
+# steps. Without it, total_global_steps: 0 trains until you stop the run.
 run:
   total_global_steps: 800
 # For the shipped trainer: section [trainer], and data, text_field and max_bad_fraction.

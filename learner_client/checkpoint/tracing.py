@@ -39,6 +39,7 @@ class Tracer:
         self._trace = pb.Trace(process=self.process)
         self._begin = pb.Begin()
         self._has_begun = False
+        self._progress = 0.0
         self._num_samples = 0
         self._next_sample: tuple[int, int] | None = None
 
@@ -99,6 +100,12 @@ class Tracer:
         """Records that a published copy was written into the model."""
         apply = pb.Apply(fragment=fragment, term=version.term, global_step=version.global_step)
         self._note(pb.TraceEntry(apply=apply))
+
+    def progressed(self, progress: float) -> None:
+        """Records the learner's ``progress`` if it has changed. Call it on the training thread."""
+        if progress != self._progress:
+            self._progress = progress
+            self._note(pb.TraceEntry(progress=progress))
 
     def discarded(self) -> None:
         """Records that the whole model was reset to the last applied published copies."""

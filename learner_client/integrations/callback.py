@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Final, Self
 
 import torch.distributed as dist
 from torch.optim import Optimizer
@@ -29,6 +30,9 @@ from learner_client.model.placement import PlacementProvider
 from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
+
+_SETTLING_SYNCS: Final = 2
+"""Full syncs after which the estimate of a run's length is good enough for a warning."""
 
 
 class LearnerCallback:
@@ -65,7 +69,8 @@ class LearnerCallback:
         while_joined: an ``ExitStack`` for changes to the trainer, which leaving the run undoes.
         figures: the fleet's figures for the trainer's log. It exists after the join, as do the
             following attributes.
-        run_steps: the run's length in inner steps of a typical learner, or 0 if it has no end.
+        run_steps: the run's length in inner steps of a typical learner, or 0 if it has no end. With
+            ``total_tokens`` it is an estimate that every round renews, and at first far too high.
         fleet_steps: the fleet's progress in the same unit.
     """
 
@@ -168,9 +173,12 @@ class LearnerCallback:
         # Progress is counted in inner steps of a typical learner: H / P per global step.
         self._round_steps = run.sync_interval / len(self._learner.status.versions)
         self.run_steps = run.total_global_steps * self._round_steps
+        self._max_steps = math.inf
+        self._has_warned_of_limit = False
         self._global_step = self._learner.global_step
         self.fleet_steps = self._global_step * self._round_steps
         self._followers: list[Callable[[float], None]] = []
+        self._fit_run()
 
     def leave(self) -> None:
         """Leaves the run, as the end of the ``with`` block does. Idempotent."""
@@ -207,7 +215,7 @@ class LearnerCallback:
             period: inner steps per step of the scheduler.
         """
         run_length = self.run_steps / period if self.stretch_schedule else 0
-        is_complete = 0 < self.learner.settings.total_global_steps <= self._global_step
+        is_complete = self.learner.settings.has_end and self.learner.progress == 1
         if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
             _LOG.warning(
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
@@ -215,7 +223,13 @@ class LearnerCallback:
             )
         schedule = FleetSchedule(scheduler, span, run_length)
         self.while_joined.callback(schedule.release)
-        self.follow_progress(lambda steps: schedule.follow(steps / period))
+
+        def follow(steps: float) -> None:
+            if self.stretch_schedule and self.learner.settings.total_tokens:
+                schedule.run_length = self.run_steps / period
+            schedule.follow(steps / period)
+
+        self.follow_progress(follow)
 
     def follow_progress(self, follow: Callable[[float], None]) -> None:
         """Calls a function with ``fleet_steps``, now and in every `end_step` of this join.
@@ -230,14 +244,30 @@ class LearnerCallback:
 
         If it precedes the end of the run, schedules end there, and a warning says so.
         """
-        if max_steps < self.run_steps:
+        self._max_steps = min(self._max_steps, max_steps)
+        self._fit_run()
+
+    def _fit_run(self) -> None:
+        """Renews ``run_steps``, so that the fleet's steps are the same share of it as its tokens.
+
+        Learners that hold the same update get the same estimate, and so the same learning rate.
+        """
+        run = self.learner.settings
+        reached = self._global_step * self._round_steps
+        if run.total_tokens:
+            progress = self.learner.progress
+            self.run_steps = reached / progress if reached and progress else run.total_tokens
+        is_settled = not run.total_tokens or reached >= _SETTLING_SYNCS * run.sync_interval
+        if self._max_steps < self.run_steps and is_settled and not self._has_warned_of_limit:
+            self._has_warned_of_limit = True
             _LOG.warning(
                 "the trainer stops after %d steps and the run takes about %d, so the learning-rate "
-                "schedule ends early; raise max_steps, or lower the run's total_global_steps",
-                max_steps,
+                "schedule ends early; raise max_steps, or lower the run's %s",
+                self._max_steps,
                 self.run_steps,
+                "total_tokens" if run.total_tokens else "total_global_steps",
             )
-            self.run_steps = max_steps
+        self.run_steps = min(self.run_steps, self._max_steps)
 
     def end_step(
         self,
@@ -279,6 +309,7 @@ class LearnerCallback:
             self.fleet_steps = min(self.fleet_steps + 1, reached + self._round_steps)
         else:
             self._global_step, self.fleet_steps = global_step, reached
+            self._fit_run()
         for follow in self._followers:
             follow(self.fleet_steps)
 

@@ -17,7 +17,7 @@ from decoupled_diloco.errors import EXIT_TERMINATED, Reason, UsageError
 from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.position import continuing
-from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.schedule import Span, can_follow, span_of
 from learner_client.integrations.splitting import loader_of_share
 
 
@@ -105,7 +105,8 @@ class DilocoCallback(LearnerCallback, Callback):
                 # Epochs differ between learners and may never end, so divide the run evenly.
                 span = span_of(scheduler, trainer.max_epochs)
                 if span is not None and span.length:
-                    self.drive_scheduler(scheduler, span, period=self.run_steps / span.length)
+                    even = Span(span.length)
+                    self.drive_scheduler(scheduler, even, period=self.run_steps / span.length)
         self._begin_step(trainer)
 
     def on_train_batch_end(

@@ -4,30 +4,17 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, Final
 
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
+from learner_client.step.spans import Span, is_deepspeeds, span_of
+
+__all__ = ["FleetSchedule", "Span", "can_follow", "span_of", "stretched"]
+
 _FAR_STEPS: Final = 100
 """Beyond this many steps, a scheduler with a closed form jumps instead of stepping."""
-
-
-@dataclass(frozen=True, slots=True)
-class Span:
-    """The phases of a finite schedule, in scheduler steps.
-
-    Attributes:
-        length: the step at which the final rate is reached.
-        warmup: length of the warm-up.
-        cooldown: length of a final decay that follows a constant phase.
-    """
-
-    length: int
-    warmup: int = 0
-    cooldown: int = 0
 
 
 class FleetSchedule:
@@ -36,13 +23,14 @@ class FleetSchedule:
     Args:
         scheduler: a scheduler for which `can_follow` is true.
         span: the schedule's phases, or None for an endless schedule, which is not stretched.
-        run_length: the number of steps to stretch the span to, or 0 to keep its length.
+        run_length: the number of steps to stretch the span to, or 0 to keep its length. The
+            attribute of this name may be changed later.
     """
 
     def __init__(self, scheduler: LRScheduler, span: Span | None, run_length: float) -> None:
         self._scheduler = scheduler
         self._span = span
-        self._run_length = run_length
+        self.run_length = run_length
         self._class = original = type(scheduler)
         # The trainers always call step() themselves, so it is disabled in a subclass. An instance
         # attribute would end up in state_dict(), and so in checkpoints.
@@ -54,7 +42,7 @@ class FleetSchedule:
 
     def follow(self, progress: float) -> None:
         """Sets the rates for the point ``progress`` steps into the run."""
-        target = stretched(progress, self._span, self._run_length)
+        target = stretched(progress, self._span, self.run_length)
         step = int(target if self._span is None else min(target, self._span.length))
         scheduler, held = self._scheduler, type(self._scheduler)
         scheduler.__class__ = self._class
@@ -83,82 +71,11 @@ def can_follow(scheduler: object) -> bool:
     """Whether a scheduler is a function of a step count, and needs no metric."""
     if isinstance(scheduler, schedulers.ChainedScheduler):
         return all(map(can_follow, scheduler._schedulers))
-    return _is_deepspeeds(scheduler) or (
+    return is_deepspeeds(scheduler) or (
         isinstance(scheduler, LRScheduler)
         and not isinstance(scheduler, schedulers.ReduceLROnPlateau)
         and hasattr(scheduler, "last_epoch")
     )
-
-
-def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
-    """Returns the phases of a schedule, or None if it is endless or its end is unknown.
-
-    Args:
-        scheduler: a scheduler for which `can_follow` is true.
-        trainer_steps: the scheduler's steps within the trainer's own limit, if it has one.
-    """
-    if _is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
-        return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
-    match scheduler:
-        case schedulers.CosineAnnealingLR():
-            return Span(scheduler.T_max)
-        case schedulers.OneCycleLR():
-            return Span(scheduler.total_steps - 1)
-        case schedulers.PolynomialLR():
-            return Span(scheduler.total_iters)
-        case schedulers.LinearLR() if scheduler.end_factor < scheduler.start_factor:
-            return Span(scheduler.total_iters)
-        case schedulers.LambdaLR():
-            spans = (_span_of_function(each, trainer_steps) for each in scheduler.lr_lambdas)
-            return next(filter(None, spans), None)
-        case schedulers.SequentialLR():
-            return _span_of_sequence(scheduler, trainer_steps)
-        case schedulers.ChainedScheduler():
-            parts = [(x, span_of(x, trainer_steps)) for x in scheduler._schedulers]
-            lengths = [span.length for _, span in parts if span is not None]
-            warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
-            return Span(max(lengths), max(warmups, default=0)) if lengths else None
-    return None
-
-
-def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | None) -> Span | None:
-    starts = [0, *sequence._milestones]
-    rest = None if trainer_steps is None else trainer_steps - starts[-1]
-    last = span_of(sequence._schedulers[-1], rest)
-    if last is None or len(starts) == 1:
-        return last
-    length = starts[-1] + last.length
-    match len(starts), sequence._schedulers[0]:
-        case 2, schedulers.ConstantLR(factor=1):
-            return Span(length, cooldown=last.length)
-        case 2, _:
-            return Span(length, starts[1])
-    return Span(length, starts[1], last.length)
-
-
-def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None) -> Span | None:
-    # The schedules of transformers are partial functions, whose keywords hold the lengths.
-    known = getattr(factor, "keywords", {})
-    warmup = known.get("num_warmup_steps", 0)
-    if "num_training_steps" in known:
-        return Span(known["num_training_steps"], warmup)
-    if "num_stable_steps" in known:
-        cooldown = known["num_decay_steps"]
-        return Span(warmup + max(known["num_stable_steps"], 0) + cooldown, warmup, cooldown)
-    if {"warmup_steps", "stable_steps", "decay_steps"} <= known.keys():
-        # torchtitan's decay is a ratio of the whole, so it stretches with the constant phase.
-        warmup = known["warmup_steps"]
-        return Span(warmup + known["stable_steps"] + known["decay_steps"] - 1, warmup)
-    if trainer_steps is None or trainer_steps < 1:
-        return None
-    # Assume that any other function ends at the trainer's limit if it is still high halfway there
-    # and has decayed at the limit. This excludes shorter schedules and inverse square roots.
-    end = trainer_steps - 1
-    early, middle, late, last = (factor(int(share * end)) for share in (0.1, 0.5, 0.75, 1.0))
-    if not (0.2 * early <= middle >= late >= last and last < 0.5 * middle):
-        return None
-    peak = bisect.bisect(range(end // 2), False, key=lambda x: factor(x + 1) <= factor(x))
-    return Span(end, peak)
 
 
 def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
@@ -181,7 +98,7 @@ def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
 
 def _move(scheduler: LRScheduler, step: int) -> None:
     """Moves a scheduler to a step. If it is ahead and cannot rewind, it stays where it is."""
-    if _is_deepspeeds(scheduler):
+    if is_deepspeeds(scheduler):
         if vars(scheduler)["last_batch_iteration"] != step - 1:  # They count from -1.
             scheduler.step(step - 1)
         return
@@ -192,11 +109,6 @@ def _move(scheduler: LRScheduler, step: int) -> None:
         return
     for _ in range(distance):
         scheduler.step()
-
-
-def _is_deepspeeds(scheduler: object) -> bool:
-    """DeepSpeed's schedulers are no ``LRScheduler``, and compute each rate from the step alone."""
-    return any(x.__module__ == "deepspeed.runtime.lr_schedules" for x in type(scheduler).__mro__)
 
 
 def _position(scheduler: LRScheduler) -> int:

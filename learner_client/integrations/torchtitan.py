@@ -214,9 +214,10 @@ class _Membership(LearnerCallback):
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
             self.drive_scheduler(scheduler, span_of(scheduler, training.steps))
         if self.run_steps:
+            tokens = self.learner.settings.total_tokens
+            length = f"{tokens:,} tokens" if tokens else f"about {self.run_steps:.0f} steps"
             logger.info(
-                f"The run ends after about {self.run_steps:.0f} steps, which replaces "
-                f"training.steps = {training.steps}"
+                f"The run ends after {length}, which replaces training.steps = {training.steps}"
             )
             training.steps = sys.maxsize
 

@@ -5,14 +5,17 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, fields
+from dataclasses import fields
 from typing import Any, Literal, TypeVar
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.core.connection import State
@@ -78,6 +81,7 @@ class Island(Participant):
             shards of hand-made tensor parallelism. It is called with each parameter's name and the
             parameter, and returns a `Placement` or None.
         scheduler: as for ``Learner``. It is stepped on every rank.
+        scheduler_steps: as for ``Learner``.
         embedding_names: as for ``Learner``, with the names of the whole model.
         frozen_weights: as for ``Learner``.
         weight_copies: as for ``Learner``, for this rank.
@@ -103,6 +107,7 @@ class Island(Participant):
     _registry: IslandRegistry | None = None
     _known: View | None = None
     _status: dict[str, Any]
+    _sent_settings: RunSettings | None = None
     _sent_starts = ""
     _saves_at_stop = False
 
@@ -117,6 +122,7 @@ class Island(Participant):
         tied_weights: Iterable[Sequence[str]] = (),
         placement: PlacementProvider | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        scheduler_steps: int | None = None,
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
@@ -151,7 +157,7 @@ class Island(Participant):
             inner_state.use_model(module)
         given = data_parallel and find_batches(ranks, (), data_parallel)
         hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
-        super().__init__(resolved, hooks, GlobalSchedule(scheduler), ranks.rank)
+        super().__init__(resolved, hooks, GlobalSchedule(scheduler, scheduler_steps), ranks.rank)
         self._versions: dict[int, Version] = {}
         self._notes = [Note()] * ranks.world_size
         copies = optimizer_options(inner_state, hooks, weight_copies)
@@ -305,8 +311,12 @@ class Island(Participant):
         values = {field.name: getattr(status, field.name) for field in fields(status)}
         changed = (x for x in status.versions.items() if x[1] != self._versions.get(x[0]))
         values["versions"] = [(p, x.term, x.global_step, x.digest.hex()) for p, x in changed]
+        settings = None
+        if view.settings is not self._sent_settings:  # A restarted leader may have others.
+            self._sent_settings = view.settings
+            settings = settings_to_proto(view.settings).SerializeToString().hex()
         return {
-            "view": view._asdict() | {"settings": None if self._known else asdict(view.settings)},
+            "view": view._asdict() | {"settings": settings},
             "status": values,
             "is_terminated": (view.draining or view.finished) and termination.is_requested(),
         }
@@ -316,9 +326,16 @@ class Island(Participant):
         if state is None:
             return False
         view, self._status = state["view"], state["status"]
-        settings = self._known.settings if self._known else RunSettings(**view["settings"])
+        if view["settings"] is None:
+            settings = self._view.settings
+        else:
+            message = types_pb2.RunSettings.FromString(bytes.fromhex(view["settings"]))
+            settings = settings_from_proto(message)
         incarnation = Incarnation(*view["incarnation"])
-        self._known = View(**view | {"settings": settings, "incarnation": incarnation})
+        progress = RunProgress(*view["progress"])
+        self._known = View(
+            **view | {"settings": settings, "progress": progress, "incarnation": incarnation}
+        )
         for fragment, term, global_step, digest in self._status["versions"]:
             self._versions[fragment] = Version(term, global_step, bytes.fromhex(digest))
         if self._registry is not None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.telemetry.segments import end_of, read_range
-from decoupled_diloco.values.endings import describe_early_end, is_early
+from decoupled_diloco.values.endings import RunProgress
 from learner_client.launcher.output import last_error_in, tail_of
 
 _READ_BYTES: Final = 65536
@@ -28,8 +28,7 @@ class AttemptProgress:
         finished: it left the fleet because the run is complete.
         drained: it left the fleet because an operator asked it to.
         has_left: it left the fleet for any reason.
-        global_step: that of its last inner step or join.
-        total_global_steps: the length of the run; 0 if it has no end or is unknown.
+        run: the run's progress at its last inner step or join.
         error: the last error that the library raised, unless the script trained on after it.
     """
 
@@ -38,17 +37,13 @@ class AttemptProgress:
     finished: bool = False
     drained: bool = False
     has_left: bool = False
-    global_step: int = 0
-    total_global_steps: int = 0
+    run: RunProgress = field(default_factory=RunProgress)
     error: DilocoError | None = None
 
     def check_not_early(self) -> None:
-        """Raises ``ENDED_EARLY`` if the learner stopped long before the run's last global step."""
-        if not self.finished and is_early(self.global_step, self.total_global_steps):
-            raise DilocoError(
-                Reason.ENDED_EARLY,
-                describe_early_end("the command", self.global_step, self.total_global_steps),
-            )
+        """Raises ``ENDED_EARLY`` if the learner stopped long before the run's end."""
+        if not self.finished and self.run.is_early:
+            raise DilocoError(Reason.ENDED_EARLY, self.run.describe_early_end("the command"))
 
 
 class Attempt:
@@ -82,8 +77,12 @@ class Attempt:
             finished=bool(last.get("finished")),
             drained=bool(last.get("draining")),
             has_left=last.get("kind") == "stop",
-            global_step=run.get("global_step", 0),
-            total_global_steps=run.get("total_global_steps", 0),
+            run=RunProgress(
+                global_step=run.get("global_step", 0),
+                last_step=run.get("total_global_steps", 0),
+                num_tokens=run.get("run_tokens", 0),
+                total_tokens=run.get("total_tokens", 0),
+            ),
             error=_error_in(tail),
         )
 

@@ -66,6 +66,7 @@ class LearnerJournal(Journal):
             shard=exchange.grant.shard,
             global_step=exchange.core.global_step,
             total_global_steps=self._total_global_steps,
+            **_run_tokens(exchange),
         )
 
     def on_step(
@@ -108,6 +109,7 @@ class LearnerJournal(Journal):
                 for fragment, version in sorted(self._versions.items())
                 if before.get(fragment) != version
             ],
+            **_run_tokens(exchange),
         )
 
     def on_leave(
@@ -123,3 +125,11 @@ class LearnerJournal(Journal):
             network_calls=num_calls() - self._calls_at_join,
             network_calls_in_training=calls_in_training,
         )
+
+
+def _run_tokens(exchange: Exchange) -> dict[str, int]:
+    """Returns the fields from which a launcher reads the progress of a run with total_tokens."""
+    progress = exchange.run_progress
+    if not progress.total_tokens:
+        return {}
+    return {"run_tokens": progress.num_tokens, "total_tokens": progress.total_tokens}

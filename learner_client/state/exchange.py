@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.telemetry.logs import StartUp
+from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
 from learner_client.checkpoint.tracing import Tracer
@@ -71,6 +72,8 @@ class Exchange:
         self._core: LearnerCore | None = None
         self._buffers = BufferPool(most=0)
         self._failure: DilocoError | None = None
+        self._last_step = 0
+        self._num_tokens = 0
         self.grant: Grant | None = None
         self.layout: Layout | None = None
         self.prefixes = NO_PREFIXES
@@ -115,6 +118,17 @@ class Exchange:
     def failure(self) -> DilocoError | None:
         """The error that ends this process's training, if any."""
         return self._failure
+
+    @property
+    def run_progress(self) -> RunProgress:
+        """The run's progress as of the newest applied update."""
+        if self.grant is None:
+            return RunProgress()
+        settings = self.grant.settings
+        last_step = settings.total_global_steps or self._last_step
+        return RunProgress(
+            self.core.global_step, last_step, self._num_tokens, settings.total_tokens
+        )
 
     @property
     def bases(self) -> dict[int, Published]:
@@ -179,6 +193,9 @@ class Exchange:
         self.snapshots.joined(grant.term, grant.snapshot)
         self.data.begin(grant.settings)
         with self._lock:
+            if self.grant is None:  # A saved state may be so new that it gets no update.
+                self._num_tokens = grant.num_tokens
+            self._last_step = grant.global_step if grant.is_final else 0
             self.grant = grant
             self.core.joined(
                 term=grant.term, local_step=grant.local_step, global_step=grant.global_step
@@ -188,6 +205,10 @@ class Exchange:
             change = self._connection.on_event(event)
             up = self._connection.up()
         self.notify(up or change)
+
+    def on_last_step(self, global_step: int) -> None:
+        """Records that the leader has committed the run's last global step."""
+        self._last_step = global_step
 
     def on_connected(self) -> None:
         """Records that the synchronizer responded on a stream."""
@@ -353,6 +374,7 @@ class Exchange:
         self.trace.applied(update.fragment, update.version)
         with self._lock:
             self.counts.num_applied += 1
+            self._num_tokens = update.num_tokens
             self._drop_capture(update.fragment)
             self._bases[update.fragment] = update.vector
             self.core.applied(update.fragment, update.version)
@@ -426,8 +448,7 @@ class Exchange:
                 self.core.counters.applied(fragment)
 
     def _is_over(self) -> bool:
-        total = self.grant.settings.total_global_steps if self.grant is not None else 0
-        return self._connection.state in _OVER or 0 < total <= self.core.global_step
+        return self._connection.state in _OVER or self.run_progress.is_complete
 
     def _waits_for_data(self, detail: str) -> None:
         self.is_waiting_for_data = bool(detail)

@@ -20,11 +20,13 @@ class Update:
         fragment: its index.
         version: the version; its digest was checked.
         vector: the published copy.
+        num_tokens: the tokens that all learners had trained when the leader sent it.
     """
 
     fragment: int
     version: Version
     vector: Published
+    num_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +40,8 @@ class Grant:
         shard: data shard of this learner id.
         local_step: the local step at which to resume the data.
         global_step: global step of the synchronizer.
+        num_tokens: the tokens that all learners had trained at that step.
+        is_final: whether that step is the last of the run.
         seed: True if this incarnation must upload the initial parameters.
         snapshot: cut of the newest snapshot already started, which does not include this learner.
         protocol: the negotiated protocol version.
@@ -54,6 +58,8 @@ class Grant:
     shard: int
     local_step: int
     global_step: int
+    num_tokens: int = 0
+    is_final: bool = False
     seed: bool
     snapshot: int = 0
     protocol: int = UNNEGOTIATED

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,10 +14,13 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import RunProgress
 from learner_client.checkpoint.stateful import apply_rates
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
+from learner_client.step.spans import span_of
 
 
 class StepHooks:
@@ -116,17 +121,24 @@ def optimizer_options(
 
 
 class GlobalSchedule:
-    """Steps learning-rate schedulers once per global step, so that all learners are in phase.
+    """Steps learning-rate schedulers with the run, so that all learners are in phase.
+
+    Args:
+        scheduler: one or several, which all stand at the same step.
+        num_steps: see ``scheduler_steps`` of ``Learner``.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count.
+        UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count,
+            or for invalid ``num_steps``.
     """
 
-    def __init__(self, scheduler: LRScheduler | Sequence[LRScheduler] | None) -> None:
+    def __init__(
+        self, scheduler: LRScheduler | Sequence[LRScheduler] | None, num_steps: int | None = None
+    ) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
         self._schedulers = [each for each in given if each is not None]
         self._left_at: list[int] | None = None
-        self._global_step = 0
+        self._step = 0
         self._first_states: list[tuple[LRScheduler, dict[str, Any]]] = []
         for each in self._schedulers:
             if isinstance(each, ReduceLROnPlateau) or not hasattr(each, "last_epoch"):
@@ -135,9 +147,50 @@ class GlobalSchedule:
                     f"{type(each).__name__} cannot follow the global step; give a scheduler that "
                     "counts its steps and needs no metric, and those of a chain as a list",
                 )
+        if num_steps is not None and not (self._schedulers and 1 <= num_steps < math.inf):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"scheduler_steps is {num_steps}; give at least 1, together with a scheduler",
+            )
+        self._num_steps = num_steps
 
-    def follow(self, global_step: int) -> None:
-        """Moves the schedulers to a global step, but never before their position at the join.
+    @functools.cached_property
+    def _stated_steps(self) -> int | None:
+        spans = filter(None, map(span_of, self._schedulers))
+        return max((span.length for span in spans), default=None)
+
+    def check_fit(self, run: RunSettings) -> str:
+        """Returns a warning if the schedulers cannot follow the run's tokens, or an empty text.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` for a schedule of no steps in such a run.
+        """
+        if not (run.total_tokens and self._schedulers) or self._num_steps:
+            return ""
+        if self._stated_steps is None:
+            return (
+                f"its {type(self._schedulers[0]).__name__} states no length, so it is stepped once "
+                "per global step; if it should end with the run's total_tokens, pass its length to "
+                "the learner as scheduler_steps"
+            )
+        if self._stated_steps < 1:
+            raise _conflict(
+                f"the schedule has {self._stated_steps} steps, and total_global_steps is 0 in a "
+                "run with total_tokens; give it any length, such as 10000, which is then spread "
+                "over the run"
+            )
+        return ""
+
+    def step_at(self, progress: RunProgress) -> int:
+        """Returns the schedulers' step for a position in the run."""
+        if progress.total_tokens and (num_steps := self._num_steps or self._stated_steps):
+            return progress.step_of(num_steps)
+        if progress.last_step and self._num_steps:
+            return progress.step_of(self._num_steps)
+        return progress.global_step
+
+    def follow(self, target: int) -> None:
+        """Moves the schedulers to a step, but never before their position at the join.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if other code has stepped a scheduler.
@@ -153,13 +206,13 @@ class GlobalSchedule:
         if self._left_at is None:
             own = (x for x in self._schedulers if isinstance(x, LRScheduler))
             self._first_states = [(x, x.state_dict()) for x in own]
-        if global_step < self._global_step:  # The run was restored from a snapshot.
+        if target < self._step:  # The run was restored from a snapshot.
             for scheduler, state in self._first_states:
                 scheduler.load_state_dict(dict(state))
                 apply_rates(scheduler)
-        self._global_step = global_step
+        self._step = target
         # One step at a time: most schedulers compute a rate from the one before.
-        for step in range(min(self._positions()), global_step):
+        for step in range(min(self._positions()), target):
             for scheduler in self._schedulers:
                 if scheduler.last_epoch <= step:
                     # Suppress PyTorch's warning about skipped rates for a late joiner.

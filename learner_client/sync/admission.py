@@ -159,6 +159,7 @@ class Admission:
             previous_incarnation=None if previous is None else incarnation_to(previous),
             claim=self._search.claim,
             site=link.identity.site,
+            follows_tokens=True,
             labels=link.identity.labels,
             fingerprints=link.identity.fingerprints,
             leases=[
@@ -254,6 +255,8 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         shard=response.shard,
         local_step=response.local_step,
         global_step=response.clock.own_step,
+        num_tokens=response.clock.num_tokens,
+        is_final=response.clock.is_final,
         seed=response.seed,
         snapshot=response.clock.snapshot,
         protocol=protocol,

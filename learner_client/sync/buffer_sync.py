@@ -197,9 +197,8 @@ class BufferSync:
     def _finish(self) -> Future[Fetched]:
         """Makes the final offer, once. After the answer to its fetch, the run's set is final."""
         if self._final is None:
-            assert self._exchange.grant is not None, "joined"
-            total = self._exchange.grant.settings.total_global_steps
-            self._offer(max(total, self._exchange.core.global_step), is_last=True)
+            progress = self._exchange.run_progress
+            self._offer(max(progress.last_step, progress.global_step), is_last=True)
             self._final = self.fetch(_FINAL_MERGE_WAIT_S)
         return self._final
 

@@ -70,6 +70,7 @@ class LocalRun:
             self._layout = layout_matching(settings, carrier.tensors, fingerprint)
         begin_exchange(exchange, self._layout, settings, saved)
         core = exchange.core
+        self._num_tokens = core.counters.totals.num_tokens
         # Term 0 precedes every synchronizer's term, so a fleet's versions replace these.
         self._term = max((version.term for version in core.versions.values()), default=0)
         exchange.on_joined(
@@ -80,6 +81,8 @@ class LocalRun:
                 shard=0,
                 local_step=core.local_step,
                 global_step=core.global_step,
+                num_tokens=self._num_tokens,
+                is_final=0 < settings.total_tokens <= self._num_tokens,
                 seed=False,
             )
         )
@@ -88,13 +91,18 @@ class LocalRun:
         exchange.on_caught_up()
         exchange.on_all_fragments_held()
 
-    def publish_due(self) -> None:
+    def publish_due(self, num_tokens: int) -> None:
         """Publishes the global steps that fall within the inner step about to be counted."""
         core, settings = self._exchange.core, self._settings
         num_fragments, interval = self._layout.num_fragments, settings.sync_interval
         before, after = ((core.local_step + n) * num_fragments // interval for n in (0, 1))
         last = core.global_step + after - before
-        for step in range(core.global_step + 1, min(last, settings.total_global_steps or last) + 1):
+        self._num_tokens += num_tokens
+        end = self._exchange.run_progress.last_step
+        if not end and 0 < settings.total_tokens <= self._num_tokens:
+            last = max(last, core.global_step + 1)
+            self._exchange.on_last_step(last)
+        for step in range(core.global_step + 1, min(last, end or last) + 1):
             self._publish(step % num_fragments, step)
 
     def publish_all(self) -> None:
@@ -110,4 +118,6 @@ class LocalRun:
         fragment = self._layout.fragments[index]
         vector = self._carrier.read(fragment)
         version = Version(self._term, global_step, self._carrier.digest(fragment, vector))
-        self._exchange.offer(Update(fragment=index, version=version, vector=vector))
+        self._exchange.offer(
+            Update(fragment=index, version=version, vector=vector, num_tokens=self._num_tokens)
+        )

@@ -15,6 +15,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff, is_fatal
 from learner_client.model.vector_file import Vector, file_for_model, values_of
@@ -33,11 +34,13 @@ class Published:
         global_step: last committed global step when it was complete.
         versions: version of every fragment, by index.
         vectors: published copies, by fragment; read them with `values_of`.
+        is_final: whether the leader has declared it the end of the run, as since release 0.5.0.
     """
 
     global_step: int
     versions: tuple[Version, ...]
     vectors: tuple[Vector, ...]
+    is_final: bool = False
 
 
 class Observer:
@@ -151,7 +154,7 @@ class Observer:
                         vector = await asyncio.to_thread(self._apply, staged)
                         self._held[staged.fragment] = (staged.result, vector)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
-                    yield self._published(response.caught_up.clock.own_step)
+                    yield self._published(response.caught_up.clock)
 
     def _apply(self, update: StagedUpdate) -> Vector:
         """Returns the fragment's new copy. It runs in a thread."""
@@ -184,10 +187,11 @@ class Observer:
             looking.cancel()
             await asyncio.gather(reading, looking, return_exceptions=True)
 
-    def _published(self, global_step: int) -> Published:
+    def _published(self, clock: Clock) -> Published:
         held = [self._held[p] for p in range(self._layout.num_fragments)]
         return Published(
-            global_step=global_step,
+            global_step=clock.own_step,
+            is_final=clock.is_final,
             versions=tuple(version for version, _ in held),
             vectors=tuple(vector for _, vector in held),
         )

@@ -14,6 +14,7 @@ from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import Clock
 from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff
 from learner_client.model.handles import Published
@@ -55,6 +56,7 @@ class Watcher:
         self._link = link
         self._held: Held = dict(held)
         self._is_current = not held
+        self._num_tokens = 0
         self._backoff = Backoff()
 
     @property
@@ -135,7 +137,7 @@ class Watcher:
                 if kind == "header":
                     # Read the clock first, because it may be the marker of a cut before this
                     # update.
-                    link.exchange.snapshots.observe(response.header.clock)
+                    self._observe(response.header.clock)
                     if not is_announcement(response.header):
                         stager.header(response.header)
                     elif await self._take_ranges(response.header, fetches):
@@ -150,7 +152,7 @@ class Watcher:
                     await self._take(staged.fragment, staged.result, len(staged.payload), apply)
                     del apply  # it holds the replaced copy of the fragment
                 elif kind == "caught_up":
-                    link.exchange.snapshots.observe(response.caught_up.clock)
+                    self._observe(response.caught_up.clock)
                     is_caught_up = True
                 if is_caught_up and not skipped:
                     self._is_current = True
@@ -158,6 +160,12 @@ class Watcher:
                 if not link.exchange.synced.done() or kind == "caught_up":
                     self._check_complete(layout.num_fragments)
         raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream of updates")
+
+    def _observe(self, clock: Clock) -> None:
+        self._link.exchange.snapshots.observe(clock)
+        self._num_tokens = clock.num_tokens
+        if clock.is_final:
+            self._link.exchange.on_last_step(clock.own_step)
 
     async def _fetch_ranges(
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
@@ -193,7 +201,9 @@ class Watcher:
         vector = await self._link.runtime.offload(apply)
         self._held[fragment] = (result, vector)
         exchange.count_bytes(down=num_bytes)
-        exchange.offer(Update(fragment=fragment, version=result, vector=vector))
+        exchange.offer(
+            Update(fragment=fragment, version=result, vector=vector, num_tokens=self._num_tokens)
+        )
         self._backoff.succeeded()
 
     def _check_complete(self, num_fragments: int) -> None:

@@ -350,6 +350,7 @@ class Worker:
         elif kind == "drain":
             self._exchange.on_event(Event.DRAIN, "drain", response.drain.reason)
         elif kind == "stop":
+            self._exchange.on_last_step(response.stop.global_step)
             self._exchange.on_event(Event.STOP, "complete", response.stop.reason)
         elif kind == "snapshot":
             self._exchange.snapshots.on_notice(

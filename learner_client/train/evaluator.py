@@ -77,7 +77,7 @@ class Evaluator:
     def complete(self, published: Published) -> bool:
         """Whether this is the copy at the end of the run."""
         total = self._setup.run.total_global_steps
-        return total > 0 and published.global_step >= total
+        return published.is_final or 0 < total <= published.global_step
 
     def measure(self, published: Published) -> EvaluationResult:
         """Evaluates a published copy on held-out data."""

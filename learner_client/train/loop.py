@@ -168,7 +168,10 @@ class Trainer:
     def _inner_step(self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor) -> float:
         """One step of the inner optimizer; returns the loss in nats per token."""
         trainer = self._setup.trainer
-        rate = learning_rate_at(self._clock.read(learner.global_step), trainer)
+        position = self._clock.read(learner.global_step)
+        if self._setup.run.total_tokens and learner.settings.has_end:
+            position = learner.progress * trainer.total_global_steps
+        rate = learning_rate_at(position, trainer)
         batch = inputs.to(self._device), targets.to(self._device)
         loss, is_taken = inner_step(self._model, self._optimizer, batch, rate, trainer)
         if not is_taken:

@@ -85,7 +85,11 @@ class TrainSettings:
         "Hugging Face model defaults to its own",
         Group.TRAINER,
     )
-    total_global_steps: int = setting(800, "length of the schedule", bounds=(1, 1 << 40))
+    total_global_steps: int = setting(
+        800,
+        "length of the schedule; a run with total_tokens spreads it over its tokens",
+        bounds=(1, 1 << 40),
+    )
     num_shards: int = setting(
         4, "planned learners; each trains on a data shard of its own", bounds=(1, 1 << 20)
     )

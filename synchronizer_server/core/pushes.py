@@ -416,7 +416,7 @@ class PushHandler:
         state = self.state
         name, incarnation, global_step, fragment = key
         pending = round_.pending.pop(name)
-        weight = contribution_weight(header.num_tokens, header.num_steps)
+        weight = contribution_weight(header.num_tokens, header.num_steps, state.settings.weighting)
         is_needed = len(round_.accepted) < state.quorum
         state.links.on_accepted(round_, name, pending, now, is_needed=is_needed)
         round_.accepted[name] = ContributionRecord(

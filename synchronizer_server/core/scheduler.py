@@ -41,6 +41,7 @@ class Scheduler:
 
     def advance(self, now: float) -> None:
         """Takes every transition that is possible at ``now``."""
+        self._end_at_total_tokens()
         while self._advance_one(now):
             pass
         for round_ in self.state.rounds:
@@ -405,6 +406,7 @@ class Scheduler:
         assert round_.persisted_as is not None, "persisting when persisted"
         state.rounds.remove(round_)
         state.committed = round_.global_step
+        state.length.on_published(state.num_tokens, state.num_fragments, now)
         sync_s = now - round_.grace_ended_at
         if round_.rolled_back:
             state.lineage.restart(round_.fragment, round_.version)
@@ -434,6 +436,21 @@ class Scheduler:
         )
 
     # -- completion --------------------------------------------------------------------------------
+
+    def _end_at_total_tokens(self) -> None:
+        """Chooses the last round once the run's tokens are trained, and abandons later ones."""
+        state = self.state
+        if state.last_step is not None or not 0 < state.settings.total_tokens <= state.num_tokens:
+            return
+        soonest = state.committed + 1
+        for round_ in state.rounds:
+            if round_.persisted_as is not None:  # Its record may have too few tokens.
+                soonest = round_.global_step + 1
+            elif round_.accepted or not round_.collecting:
+                soonest = round_.global_step
+        last_step = state.length.end_at(soonest, state.num_tokens, state.num_fragments)
+        while state.rounds and state.rounds[-1].global_step > last_step:
+            state.rounds.pop().move(RoundInput.ABANDON)
 
     def _abandon_collecting(self) -> None:
         # Only the newest: abandoning an older one would leave a gap below what is committed.

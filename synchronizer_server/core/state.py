@@ -7,10 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord
 from synchronizer_server.core.effects import Effect
+from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.links import SlowLinks
 from synchronizer_server.core.norm_bound import NormScale
@@ -42,6 +45,7 @@ class Restored:
         has_just_gone_back: True if the record was written by a snapshot restore, so that no data
             has been leased since.
         drains: learners that were asked to leave.
+        inherited_tokens: in a branch, the tokens that its ancestors had trained.
     """
 
     global_step: int
@@ -57,6 +61,7 @@ class Restored:
     leases: tuple[LeaseRecord, ...] = ()
     has_just_gone_back: bool = False
     drains: tuple[DrainRecord, ...] = ()
+    inherited_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +89,8 @@ class CoreState:
         roster: the learners.
         lineage: versions of the fragments.
         pace: moving averages.
+        length: decides where the run ends.
+        inherited_tokens: see `Restored`.
         scale: usual norms of outer gradients.
         quarantine: failure counts and quarantines.
         links: the learners whose links are slow, and their turns.
@@ -123,6 +130,8 @@ class CoreState:
     roster: Roster
     lineage: Lineage
     pace: Pace
+    length: RunLength
+    inherited_tokens: int = 0
     scale: NormScale
     quarantine: Quarantine
     links: SlowLinks
@@ -165,8 +174,20 @@ class CoreState:
 
     @property
     def last_step(self) -> int | None:
-        """The last global step T, or None if the run has no end."""
-        return self.settings.total_global_steps or None
+        """The last global step T, or None if the run has no end or it is not known yet."""
+        return self.length.last_step
+
+    @property
+    def num_tokens(self) -> int:
+        """The tokens that count towards ``total_tokens``."""
+        return min(self.inherited_tokens + sum(x.num_tokens for x in self.roster), MAX_COUNT)
+
+    @property
+    def progress(self) -> RunProgress:
+        """The position of the newest published round."""
+        return RunProgress(
+            self.committed, self.last_step or 0, self.length.num_tokens, self.settings.total_tokens
+        )
 
     def round(self, global_step: int) -> Round | None:
         """The round of ``global_step`` if it is in flight."""
@@ -201,6 +222,7 @@ def new_state(
         roster=roster,
         lineage=Lineage((), settings.retained_updates),
         pace=pace,
+        length=RunLength(settings),
         scale=NormScale(settings.norm_bound_factor),
         quarantine=Quarantine(settings),
         links=SlowLinks(pace, roster),
@@ -237,6 +259,8 @@ def new_state(
                 expected=ages_s.get(learner_id, math.inf) < settings.heartbeat_timeout_s,
                 drain=drains.get(learner_id),
             )
+        state.inherited_tokens = restored.inherited_tokens
+        state.length = RunLength(settings, restored.global_step, state.num_tokens)
     return state
 
 

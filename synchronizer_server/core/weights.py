@@ -1,4 +1,4 @@
-"""The weight of a contribution (paper section 3.2): quantity times quality."""
+"""The weight of a contribution in its round's merge."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ MAX_STEPS: Final = 2**31
 
 
 @lru_cache(typed=True)  # called twice per push: for its header and on acceptance
-def contribution_weight(num_tokens: int, num_steps: int) -> float:
-    """Weighs a contribution by its counters: ``tokens * (tokens / steps) = tokens^2 / steps``.
+def contribution_weight(num_tokens: int, num_steps: int, weighting: str = "paper") -> float:
+    """Weighs a contribution by its counters.
 
     Args:
         num_tokens: tokens trained on since the later of last apply and last accepted contribution.
         num_steps: inner steps in the same span.
+        weighting: ``paper`` is quantity times quality, ``tokens * (tokens / steps)``, as in its
+            section 3.2. ``tokens`` is the quantity alone.
 
     Returns:
-        The weight in tokens^2 per step; 0 where no token was seen. Correctly rounded.
+        The weight; 0 where no token was seen. Correctly rounded.
 
     Raises:
         DilocoError: ``BAD_COUNTERS`` where a counter is no integer, ``num_steps`` is not in
@@ -43,4 +45,6 @@ def contribution_weight(num_tokens: int, num_steps: int) -> float:
             f"{MAX_STEPS}. A learner without a step since the last update answers 'not ready'",
             num_steps=num_steps,
         )
+    if weighting == "tokens":
+        return float(num_tokens)
     return num_tokens * num_tokens / num_steps

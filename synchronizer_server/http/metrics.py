@@ -213,6 +213,9 @@ def _put_process(sheet: Sheet, status: pb.GetStatusResponse) -> None:
     if status.role == "leading" or status.record_term:
         sheet.put("diloco_global_step", status.global_step)
         sheet.put("diloco_global_step_target", status.total_global_steps)
+    if status.role == "leading":
+        sheet.put("diloco_run_tokens", status.num_tokens)
+        sheet.put("diloco_run_tokens_target", status.total_tokens)
     for version in status.versions:
         step = version.version.global_step
         sheet.put("diloco_fragment_version", step, fragment=str(version.fragment))

@@ -99,7 +99,7 @@ class PublishedBuffers:
         merge, state = self._merge, self._deps.core.state
         if merge is None or offer.learner_id in merge.learners:
             return False
-        steps, total = (merge.global_step, offer.global_step), state.settings.total_global_steps
+        steps, total = (merge.global_step, offer.global_step), state.last_step or 0
         # The final set is a mean of its own, even if the run ends within a full sync.
         periods = {(self._full_syncs(step), 0 < total <= step) for step in steps}
         return len(periods) == 1 and offer.global_step <= state.committed

@@ -142,6 +142,8 @@ class Engine:
             own_step=self.core.state.committed,
             known_global_steps=[v.global_step for v in self.updates.versions()],
             snapshot=self.core.snapshots.cut,
+            num_tokens=self.core.state.length.num_tokens,
+            is_final=self.core.state.finished,
         )
 
     @property
@@ -458,7 +460,9 @@ class Engine:
     def _completed(self, effect: fx.Completed) -> None:
         outcome = "complete" if self.core.state.finished else "drained"
         logger.info("%s at global step %d", outcome, effect.global_step)
-        self.deps.journal.write(outcome, global_step=effect.global_step)
+        self.deps.journal.write(
+            outcome, global_step=effect.global_step, num_tokens=self.core.state.length.num_tokens
+        )
         self.snapshots.close()
         self.roll_backs.ended()
         self.complete.set()

@@ -123,6 +123,7 @@ class JoinHandler:
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
+                self._check_follows_tokens(request)
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
@@ -193,6 +194,16 @@ class JoinHandler:
             )
         if self._engine.core.state.draining:
             raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")
+
+    def _check_follows_tokens(self, request: pb.JoinRequest) -> None:
+        deps = self._engine.deps
+        if deps.settings.total_tokens and not request.follows_tokens:
+            deps.warnings.warn(
+                Reason.SCHEDULE_NOT_FITTED,
+                request.learner_id,
+                "its release does not know total_tokens. It trains and stops with the others, but "
+                "its learning rate does not follow the tokens; upgrade it to 0.5.0 or later",
+            )
 
     def _check_uid(self, request: pb.JoinRequest) -> None:
         """Refuses a learner that holds merged versions of another run with the same id.

@@ -203,6 +203,7 @@ class RoundWork:
             weights=[c.weight for c in summary.contributions],
             tokens=sum(c.num_tokens for c in summary.contributions),
             grace_s=summary.grace_s,
+            run_tokens=self._deps.core.state.length.num_tokens,
             quorum_s=summary.quorum_s,
             sync_s=effect.sync_s,
             step_s=summary.step_s,

@@ -41,6 +41,9 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         state=state_name(engine),
         global_step=state.committed,
         total_global_steps=state.settings.total_global_steps,
+        total_tokens=state.settings.total_tokens,
+        num_tokens=state.num_tokens,
+        seconds_left=state.length.seconds_left(state.num_tokens, now),
         quorum=state.quorum,
         waits=[
             pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)

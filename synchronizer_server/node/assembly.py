@@ -18,7 +18,7 @@ from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.run_identity import parent_of, uid_of
+from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, uid_of
 from decoupled_diloco.telemetry.journal import Journal, Observer
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
@@ -148,9 +148,11 @@ async def assemble(
         # Off the event loop, which must renew the lease while a large layout is built.
         layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
         settings = settings.resolved(layout.strategy)
-        loaded = with_own_data(loaded[0], await runner.submit(store.read_run), settings), loaded[1]
+        description = await runner.submit(store.read_run)
+        loaded = with_own_data(loaded[0], description, settings), loaded[1]
         _check_data(loaded[0], settings)
         restored = restored_from(loaded[0], await _read_back(membership), settings.quorum)
+        restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
     claim = claim or _lone_claim(settings, store)
     deps = Dependencies(
         settings=settings,

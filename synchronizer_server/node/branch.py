@@ -16,7 +16,14 @@ from pathlib import Path
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.run_identity import Parent, is_foreign, parent_of, uid_of
+from decoupled_diloco.storage.run_identity import (
+    INHERITED_TOKENS_KEY,
+    Parent,
+    inherited_tokens,
+    is_foreign,
+    parent_of,
+    uid_of,
+)
 from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotName
 from decoupled_diloco.storage.store_format import RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
@@ -97,6 +104,13 @@ def with_own_data(
     return dataclasses.replace(record, data=DataRecord(went_back=record.data.went_back), leases=())
 
 
+def tokens_at(folder: Location, name: SnapshotName) -> int:
+    """Returns the tokens that counted towards ``total_tokens`` at the snapshot in a folder."""
+    _, description = decode_run(b"".join(_blocks(folder / RUN_FILE)))
+    record = decode_record(b"".join(_blocks(folder / record_name(name.global_step)))).record
+    return inherited_tokens(description) + sum(record.tokens_processed_by_learner.values())
+
+
 def _relabelled(
     folder: Location, manifest: Manifest, run_id: str, salt: str
 ) -> tuple[Parent, str, dict[str, bytes]]:
@@ -113,6 +127,7 @@ def _relabelled(
         local_steps=dict(envelope.record.local_steps),
     )
     own = parent.describe_branch(description, run_id, salt)
+    own[INHERITED_TOKENS_KEY] = tokens_at(folder, manifest.name)
     # The branch has a fleet of its own. Without participants, the restore frees all data leases.
     record = dataclasses.replace(
         envelope.record,

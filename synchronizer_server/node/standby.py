@@ -218,6 +218,7 @@ class StandbyCopy:
             global_step=global_step,
             record_term=term,
             total_global_steps=self._run.total_global_steps,
+            total_tokens=self._run.total_tokens,
             quorum=self._run.quorum,
             waits=[
                 pb.Wait(

@@ -75,6 +75,8 @@ _PROCESS: Final = (
 _ROUNDS: Final = (
     gauge("diloco_global_step", "Last committed global step; on a standby, the last persisted."),
     gauge("diloco_global_step_target", "Total global steps of the run; 0 if unlimited."),
+    gauge("diloco_run_tokens", "Tokens trained in the whole run, including a branch's parent."),
+    gauge("diloco_run_tokens_target", "The run's total_tokens; 0 if it has none."),
     gauge("diloco_fragment_version", "Global step of the published version.", "fragment"),
     counter("diloco_rounds_total", "Rounds published."),
     gauge("diloco_rounds_in_flight", "Rounds opened and not published yet."),

@@ -30,6 +30,7 @@ from synchronizer_server.tape.reader import Tape
 STORED: Final = (
     "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
+    "weighting",
 )  # fmt: skip
 """Settings whose stored value replaces the default; `check_settings` says which cannot change."""
 

@@ -14,7 +14,7 @@ CORPUS = "--data --text-field --max-bad-fraction --tokenizer --model --init-from
 CORPUS += " --data-weights --held-out-data --token-dtype --corpus-format"
 SURFACE = {
     "run": """--config --learners --global-steps --quorum --num-fragments --sync-interval --grace
-        --outer-optimizer
+        --outer-optimizer --weighting --total-tokens
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
@@ -52,7 +52,7 @@ SURFACE = {
         --codec-up --codec-down --total-global-steps""",
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
     "--outer-optimizer --ranks --rank-memory --rank-link --rank-cores --rank-routes --sites "
-    "--values --gpus-per-node",
+    "--values --gpus-per-node --total-tokens",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",

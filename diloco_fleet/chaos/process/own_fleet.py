@@ -29,7 +29,7 @@ from diloco_fleet.report.records import last_step
 from diloco_fleet.run_files import FLEET, RunFiles, hold_run
 
 _OWN: Final = {
-    "run": frozenset({"num_learners", "total_global_steps", "run_id"}),
+    "run": frozenset({"num_learners", "total_global_steps", "total_tokens", "run_id"}),
     "fleet": frozenset({"standby", "shards", "sites", "owners", "command", "directory"}),
 }
 """Settings that a scenario may not set, by section."""
@@ -60,6 +60,7 @@ def resolve_shape(
         "shards": shape.shards,
         "sites": shape.sites,
         "total_global_steps": _COMMAND_GLOBAL_STEPS if command else 0,
+        "total_tokens": 0,
         "command": tuple(command),
         "run_id": run_id,
     }

@@ -13,6 +13,7 @@ run:
   startup_wait_s: {"default": 60.0}
   smoothing: {"default": 0.2}
   merge: {"default": "rda", "choices": ["rda", "average"]}
+  weighting: {"default": "paper", "choices": ["paper", "tokens"]}
   granularity: {"default": "tensor", "choices": ["tensor", "fragment", "row"]}
   outer_optimizer: {"default": "nesterov"}
   outer_learning_rate: {"default": 0.4}
@@ -25,6 +26,7 @@ run:
   retained_updates: {"default": 4}
   max_outer_gradient_norm: {"default": 10000.0}
   total_global_steps: {"default": 0}
+  total_tokens: {"default": 0}
   heartbeat_interval_s: {"default": 1.0}
   heartbeat_timeout_s: {"default": 5.0}
   lease_timeout_s: {"default": 3.0}

@@ -7,6 +7,7 @@
 {{- define "diloco.hasRedis" }}{{ if and (include "diloco.hasHub" .) (not .Values.redis.external.url) }}true{{ end }}{{ end }}
 {{- define "diloco.hasEvaluator" }}{{ if and (include "diloco.hasHub" .) .Values.evaluator.enabled }}true{{ end }}{{ end }}
 {{- define "diloco.hasRelay" }}{{ if and (include "diloco.hasLearners" .) (.Values.relay).enabled }}true{{ end }}{{ end }}
+{{- define "diloco.hasTotalTokens" }}{{ if ne (toString ((.Values.run).total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
 {{- define "diloco.addresses" }}synchronizer-0:50051,synchronizer-1:50051{{ end }}
@@ -56,6 +57,10 @@
 {{- if kindIs "slice" $value }}{{ $value = join "," $value }}{{ end }}
 {{- $_ := set $variables (print "DILOCO_" (upper $name)) (ternary $value (toJson $value) (kindIs "string" $value)) }}
 {{- end }}
+{{- end }}
+{{- /* total_tokens replaces the length in values.yaml. */}}
+{{- if and (include "diloco.hasTotalTokens" .) (eq (get $variables "DILOCO_TOTAL_GLOBAL_STEPS") "800") }}
+{{- $_ := unset $variables "DILOCO_TOTAL_GLOBAL_STEPS" }}
 {{- end }}
 {{- toJson $variables }}
 {{- end }}

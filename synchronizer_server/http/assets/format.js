@@ -2,6 +2,7 @@
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const large = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const DAY_S = 86400;
 const UNITS = ["B", "kB", "MB", "GB", "TB"];
 
 // Abbreviates large numbers, so that extreme values do not break the layout.
@@ -27,6 +28,7 @@ export function size(bytes) {
 
 export function duration(seconds) {
   if (seconds < 60) return `${whole.format(Math.max(seconds, 0))} s`;
+  if (seconds >= 2 * DAY_S) return `${(seconds / DAY_S).toFixed(1)} days`;
   const all = Math.round(seconds);
   const two = (number) => String(number).padStart(2, "0");
   const hours = Math.floor(all / 3600);

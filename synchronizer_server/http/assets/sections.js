@@ -67,19 +67,32 @@ function leaderText(seen, status) {
 }
 
 function showProgress(seen, status) {
-  const total = status.total_global_steps;
+  // A standby does not count tokens.
+  const [done, total] = status.total_tokens && status.role === "leading"
+    ? [status.num_tokens, status.total_tokens]
+    : [status.global_step, status.total_global_steps];
   setText(byId("step"), count(status.global_step));
-  setText(byId("of"), total ? progressText(status, total) : "global steps, no limit");
+  setText(byId("of"), status.total_tokens ? tokensText(status) : stepsText(status));
   const bar = byId("progress");
   bar.hidden = !total;
   bar.max = total || 1;
-  bar.value = Math.min(status.global_step, total || 1);
+  bar.value = Math.min(done, total || 1);
   figures(byId("figures"), paceFigures(seen, status));
   const reasons = tally(status.totals?.pushes_by_reason ?? {});
   setText(byId("figures-note"), reasons ? `pushes left out: ${reasons}` : "");
 }
 
-function progressText(status, total) {
+function tokensText(status) {
+  const { num_tokens: done, total_tokens: total, seconds_left: left } = status;
+  if (status.role !== "leading") return `global steps, until ${count(total)} tokens`;
+  const share = percent(Math.min(done / total, 1));
+  const text = `global steps, ${count(done)} of ${count(total)} tokens, ${share}`;
+  return status.state === "running" && left ? `${text}, about ${duration(left)} to go` : text;
+}
+
+function stepsText(status) {
+  const total = status.total_global_steps;
+  if (!total) return "global steps, no limit";
   const done = percent(Math.min(status.global_step / total, 1));
   const text = `of ${count(total)} global steps, ${done}`;
   const rounds = status.totals?.rounds ?? 0;

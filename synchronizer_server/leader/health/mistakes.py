@@ -10,8 +10,6 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.endings import (
     LOOP_ADVICE,
     SCRIPT_ENDED,
-    describe_early_end,
-    is_early,
 )
 from decoupled_diloco.values.openings import Opening
 from synchronizer_server.core import effects as fx
@@ -22,6 +20,7 @@ from synchronizer_server.core.state import CoreState
 from synchronizer_server.stats.run_warnings import RunWarnings
 
 _FLEET: Final = "fleet"
+_MOST_OF_TOKENS: Final = 1.05
 _START_SYNCS: Final = 10
 """Learners never start at the same moment, so their first warm-ups may be out of phase."""
 
@@ -82,6 +81,15 @@ class MistakeMonitor:
             self._warnings.resolve(Reason.ENDED_EARLY, _FLEET)
         if state.committed == state.num_fragments:
             self._warnings.resolve(Reason.FRAGMENTS_UNMERGED, _FLEET)
+        if state.finished and 0 < _MOST_OF_TOKENS * state.settings.total_tokens < state.num_tokens:
+            self._warnings.warn(
+                Reason.TOKENS_EXCEEDED,
+                _FLEET,
+                f"the run trained {state.num_tokens:,} tokens instead of "
+                f"{state.settings.total_tokens:,}, because rounds stood still near its end or it "
+                "had too few of them. The learning rate may not have decayed; restore an earlier "
+                "snapshot, or resume with a higher total_tokens",
+            )
 
     def _judge_rate(self, learner: Learner, rate: float) -> None:
         step = max(learner.known_global_steps, default=0)
@@ -130,11 +138,12 @@ class MistakeMonitor:
         state = self._state
         step, total = state.committed, state.settings.total_global_steps
         self._has_ended = True
-        if is_early(step, total):
+        if state.progress.is_early:
             who = f"too few learners remain for a round, because the script of {name}"
-            self._warnings.warn(Reason.ENDED_EARLY, _FLEET, describe_early_end(who, step, total))
+            self._warnings.warn(Reason.ENDED_EARLY, _FLEET, state.progress.describe_early_end(who))
         if step < state.num_fragments and not 0 < total < state.num_fragments:
-            self._warn_of_unmerged(step, LOOP_ADVICE if total else "let the scripts train longer")
+            remedy = LOOP_ADVICE if state.settings.has_end else "let the scripts train longer"
+            self._warn_of_unmerged(step, remedy)
 
     def _warn_of_unmerged(self, last_step: int, remedy: str) -> None:
         count = self._state.num_fragments

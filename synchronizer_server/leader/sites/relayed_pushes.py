@@ -219,7 +219,8 @@ class _Sum:
         )
         self._ranges = RangedPush(self._key, first.ranges, batch.carriers)
         headers = [_pending(engine, x).weighed for x in pushes]
-        weights = [contribution_weight(x[0].num_tokens, x[0].num_steps) for x in headers if x]
+        rule = engine.deps.settings.weighting
+        weights = [contribution_weight(x[0].num_tokens, x[0].num_steps, rule) for x in headers if x]
         norms = [x.transfer.norms for x in pushes if x.transfer.norms is not None]
         self._summands = Summands.of(weights, norms)
         self._patience_s = _patience_s(engine, pushes[0])

@@ -9,7 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
+from synchronizer_server.core.effects import AcceptPush
 from synchronizer_server.core.weights import MAX_STEPS, MAX_TOKENS, contribution_weight
+from tests.support.core.script import Script, only, settings
 
 
 @given(st.integers(0, MAX_TOKENS), st.integers(1, MAX_STEPS))
@@ -50,3 +52,12 @@ def test_impossible_counters_are_refused(num_tokens: int, num_steps: int) -> Non
     with pytest.raises(DilocoError) as caught:
         contribution_weight(num_tokens, num_steps)
     assert caught.value.reason is Reason.BAD_COUNTERS
+
+
+@pytest.mark.parametrize(("weighting", "share"), [("paper", 0.1), ("tokens", 0.25)])
+def test_the_say_of_a_learner_with_a_quarter_of_the_tokens(weighting, share):
+    script = Script(settings(num_learners=2, weighting=weighting)).warm("a", "b")
+    script.report("a", "b")
+    effects = script.push("a", tokens=60) + script.push("b", tokens=20)
+    large, small = (x.weight for x in only(effects, AcceptPush))
+    assert small / (large + small) == share

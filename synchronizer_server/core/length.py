@@ -1,0 +1,69 @@
+"""Decides at which global step a run ends. See docs/run-length.md."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from decoupled_diloco.settings import RunSettings
+
+_RATE_SYNCS: Final = 4
+
+
+class RunLength:
+    """Follows the trained tokens from round to round, and turns ``total_tokens`` into a last step.
+
+    Nothing here is stored. The last round's record has the tokens, and a leader that begins at
+    such a record knows that the run is complete.
+
+    Args:
+        settings: settings of the run.
+        global_step: that of the record at which the term begins.
+        num_tokens: the trained tokens in that record.
+
+    Attributes:
+        last_step: the last global step; None if the run has no end, or its tokens are not trained.
+        num_tokens: the trained tokens when the newest round was published.
+    """
+
+    def __init__(self, settings: RunSettings, global_step: int = 0, num_tokens: int = 0) -> None:
+        self.last_step = settings.total_global_steps or None
+        self.num_tokens = num_tokens
+        self._total_tokens = settings.total_tokens
+        self._global_step = global_step
+        self._earliest_end = 0
+        self._recent: deque[tuple[float, int]] = deque(maxlen=_RATE_SYNCS * settings.num_fragments)
+        if global_step and 0 < settings.total_tokens <= num_tokens:
+            self.last_step = global_step
+
+    def on_published(self, num_tokens: int, num_fragments: int, now: float) -> None:
+        """Takes the trained tokens at the next round's publication."""
+        self._note_backlog(num_tokens, num_fragments)
+        self._global_step += 1
+        self.num_tokens = num_tokens
+        self._recent.append((now, num_tokens))
+
+    def end_at(self, global_step: int, num_tokens: int, num_fragments: int) -> int:
+        """Fixes and returns the last step: this one, or a later one if a backlog is unmerged."""
+        self._note_backlog(num_tokens, num_fragments)
+        self.last_step = max(global_step, self._earliest_end)
+        return self.last_step
+
+    def seconds_left(self, num_tokens: int, now: float) -> float | None:
+        """Returns the time until ``total_tokens`` at the recent rate; None if either is unknown."""
+        if not self._total_tokens or len(self._recent) < 2:
+            return None
+        since, before = self._recent[0]
+        if num_tokens <= before:
+            return None
+        return max(self._total_tokens - num_tokens, 0) * (now - since) / (num_tokens - before)
+
+    def _note_backlog(self, num_tokens: int, num_fragments: int) -> None:
+        """Asks for a full sync if more than a usual one was trained since the last round.
+
+        That happens in an outage, and before the first round. A round merges only one fragment,
+        so an earlier end would discard that work in the others.
+        """
+        usual = num_fragments * self.num_tokens / max(self._global_step, 1)
+        if num_tokens - self.num_tokens > usual:
+            self._earliest_end = self._global_step + 1 + num_fragments

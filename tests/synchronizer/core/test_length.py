@@ -1,0 +1,100 @@
+"""A run with total_tokens ends when its learners have trained them."""
+
+import pytest
+
+from synchronizer_server.core import effects as ef
+from synchronizer_server.core.state import Restored
+from tests.support.core.script import ACTIONS, TOKENS, Script, only, settings
+
+
+def fleet(num_steps, **changes):
+    """Two learners that have taken 20 of the run's steps each."""
+    run = settings(num_learners=2, total_tokens=num_steps * TOKENS, **changes)
+    script = Script(run).warm("a", "b", steps=20)
+    script.auto = set(ACTIONS)
+    return script
+
+
+def train(script, *names, steps=1000):
+    for _ in range(steps):
+        if not script.core.state.complete:
+            script.report(*names)
+            script.advance(0.1)
+
+
+def stop_of(script):
+    [stop] = only((x for _, x in script.log), ef.SendStop)
+    return stop.global_step
+
+
+@pytest.mark.parametrize(("names", "last_step"), [("ab", 50), ("a", 80)])
+def test_the_remaining_learners_train_the_tokens(names, last_step):
+    script = fleet(100)
+    if "b" not in names:
+        script.close("b")
+    train(script, *names)
+    assert sum(script.steps.values()) == 100
+    assert stop_of(script) == pytest.approx(last_step, abs=1)
+    assert script.core.state.progress.share == 1
+
+
+def test_a_round_whose_record_lacks_the_tokens_is_not_the_last():
+    script = fleet(44)
+    script.auto.remove("persist")
+    train(script, "a", "b", steps=2)
+    first = script.core.state.committed + 1
+    script.persisted(first)
+    assert not script.core.state.finished
+    assert script.core.state.progress.share < 1
+    script.persisted(first + 1)
+    assert stop_of(script) == first + 1
+
+
+def test_a_round_that_has_not_begun_to_pull_is_abandoned():
+    script = fleet(43)
+    script.auto.remove("merge")
+    train(script, "a", "b", steps=1)
+    script.advance(0.05)
+    merging, _ = script.core.state.rounds
+    assert not only(script.report("a", "b"), ef.SendPull)
+    script.merged(merging.global_step)
+    assert stop_of(script) == merging.global_step
+
+
+@pytest.mark.parametrize("steps_alone", [57, 70])
+def test_work_from_an_outage_near_the_end_reaches_every_fragment(steps_alone):
+    script = fleet(100, quorum=2)
+    script.close("b")
+    before = script.core.state.committed
+    train(script, "a", steps=steps_alone)
+    assert script.core.state.committed == before
+    script.open("b")
+    train(script, "a", "b")
+    assert script.P <= stop_of(script) - before <= script.P + 1
+
+
+@pytest.mark.parametrize(("inherited", "is_finished"), [(399, False), (400, True)])
+def test_a_new_leader_reads_from_the_record_whether_the_run_is_complete(inherited, is_finished):
+    before = fleet(100)
+    restored = Restored(
+        global_step=20,
+        versions=before.seed_versions(),
+        incarnations=before.lives,
+        shards={"a": 0, "b": 1},
+        local_steps={},
+        tokens_merged={},
+        tokens_processed={"a": 500, "b": 100},
+        inherited_tokens=inherited,
+        quorum=1,
+    )
+    state = Script(settings(total_tokens=1000), restored=restored, term=2).core.state
+    assert (state.finished, state.progress.num_tokens) == (is_finished, 600 + inherited)
+
+
+def test_the_time_left_follows_the_recent_rate():
+    script = fleet(1000)
+    state = script.core.state
+    assert state.length.seconds_left(state.num_tokens, script.now) == pytest.approx(48, rel=0.1)
+    script.close("b")
+    train(script, "a", steps=20)
+    assert state.length.seconds_left(state.num_tokens, script.now) == pytest.approx(94, rel=0.1)
