@@ -14,7 +14,11 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.programs import MissingProgram
 
-pytest_plugins = ["tests.support.forking.plugin", "tests.support.temporary_files"]
+pytest_plugins = [
+    "tests.support.file_times",
+    "tests.support.forking.plugin",
+    "tests.support.temporary_files",
+]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
