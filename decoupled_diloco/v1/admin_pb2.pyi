@@ -768,6 +768,9 @@ class LearnerStatus(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     STALLED_SECONDS_FIELD_NUMBER: _builtins.int
     RECENT_LOSS_FIELD_NUMBER: _builtins.int
+    TOKENS_OVERWRITTEN_FIELD_NUMBER: _builtins.int
+    TOKENS_DISCARDED_FIELD_NUMBER: _builtins.int
+    MERGED_SHARE_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Its id."""
@@ -798,7 +801,7 @@ class LearnerStatus(_message.Message):
     last_reason: _builtins.str
     """Reason of the last push that was dropped or refused."""
     tokens_merged: _builtins.int
-    """Tokens that were merged."""
+    """Tokens that were merged; each counts once per fragment."""
     tokens_processed: _builtins.int
     """Tokens that were reported, across all incarnations."""
     quarantine: _builtins.str
@@ -813,6 +816,12 @@ class LearnerStatus(_message.Message):
     """Seconds since its last step if it is live but stalled; otherwise 0."""
     recent_loss: _builtins.float
     """Median of its recent training losses in nats per token."""
+    tokens_overwritten: _builtins.int
+    """Tokens that updates replaced after the ordinary delay; each counts once per fragment."""
+    tokens_discarded: _builtins.int
+    """Tokens lost to longer delays, missed rounds and crashes; each counts once per fragment."""
+    merged_share: _builtins.float
+    """Merged tokens over merged, overwritten and discarded ones; absent before there are any."""
     site: _builtins.str
     """The site that it named when it joined this leader; empty if it named none."""
     @_builtins.property
@@ -850,18 +859,25 @@ class LearnerStatus(_message.Message):
         protocol_version: _builtins.int = ...,
         stalled_seconds: _builtins.float = ...,
         recent_loss: _builtins.float | None = ...,
+        tokens_overwritten: _builtins.int = ...,
+        tokens_discarded: _builtins.int = ...,
+        merged_share: _builtins.float | None = ...,
         site: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_recent_loss", b"_recent_loss", "incarnation", b"incarnation", "loss", b"loss", "recent_loss", b"recent_loss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "incarnation", b"incarnation", "loss", b"loss", "merged_share", b"merged_share", "recent_loss", b"recent_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_merged", b"tokens_merged", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "merged_share", b"merged_share", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_discarded", b"tokens_discarded", "tokens_merged", b"tokens_merged", "tokens_overwritten", b"tokens_overwritten", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
+    _WhichOneofReturnType__merged_share: _TypeAlias = _typing.Literal["merged_share"]  # noqa: Y015
+    _WhichOneofArgType__merged_share: _TypeAlias = _typing.Literal["_merged_share", b"_merged_share"]  # noqa: Y015
     _WhichOneofReturnType__recent_loss: _TypeAlias = _typing.Literal["recent_loss"]  # noqa: Y015
     _WhichOneofArgType__recent_loss: _TypeAlias = _typing.Literal["_recent_loss", b"_recent_loss"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__loss) -> _WhichOneofReturnType__loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__merged_share) -> _WhichOneofReturnType__merged_share | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__recent_loss) -> _WhichOneofReturnType__recent_loss | None: ...
 

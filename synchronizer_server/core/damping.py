@@ -1,7 +1,7 @@
 """Decides by how much a round's merged gradient is scaled down after a fault.
 
 The outer optimizer is tuned for the usual pushes of the whole fleet. It overshoots on the long
-pushes that follow an outage, and on the noisy mean of a few remaining learners. See
+pushes that follow an outage, and on the noisy mean of a small remainder of the tokens. See
 docs/outer-optimizers.md#damping.
 """
 
@@ -61,8 +61,7 @@ class Damper:
 
     def on_full(self, round_: Round) -> float:
         """Records a round's pushes. Returns its factor in (0, 1], exactly 1 in a healthy fleet."""
-        num_live = max(len(round_.live), len(round_.accepted))
-        return self._length_factor(round_.accepted.values()) * self._fleet_factor(num_live)
+        return self._length_factor(round_.accepted.values()) * self._fleet_factor(round_)
 
     def _length_factor(self, pushes: Iterable[ContributionRecord]) -> float:
         """Restores the usual mean norm, given that a norm grows with the root of the steps."""
@@ -91,12 +90,26 @@ class Damper:
             lengths.end_sync(max(mean, state.settings.sync_interval))
         return lengths
 
-    def _fleet_factor(self, num_live: int) -> float:
+    def _fleet_factor(self, round_: Round) -> float:
         """Scales the step with the root of the batch, as is usual for a learning rate."""
-        planned = self._state.settings.num_learners
-        if _TOLERANCE * num_live >= planned:
+        state = self._state
+        live = {*round_.live, *round_.accepted}
+        num_vacant = state.settings.num_learners - len(live)
+        if num_vacant <= 0:
             return 1.0
         # Learners that never arrived or were drained are not missed. Both facts survive a restart.
-        wanted = (x for x in self._state.roster if x.state is not LearnerState.DRAINED)
-        full = min(planned, sum(x.num_tokens_merged > 0 for x in wanted))
-        return math.sqrt(num_live / full) if _TOLERANCE * num_live < full else 1.0
+        sizes = {
+            x.learner_id: max(own.tokens_per_sync, 1.0)
+            for x in state.roster
+            if x.state is not LearnerState.DRAINED
+            and (own := state.account.of(x.learner_id)).merged
+        }
+        absent = [size for name, size in sizes.items() if name not in live]
+        if not absent:
+            return 1.0
+        present = [size for name, size in sizes.items() if name in live] or absent
+        lost_tokens = min(len(absent), num_vacant) * statistics.fmean(absent)
+        # The loss counts in whole learners of the remaining size. Otherwise noise would decide
+        # whether one of two equal learners is less than half of the fleet.
+        full = len(live) + round(lost_tokens / statistics.fmean(present))
+        return math.sqrt(len(live) / full) if _TOLERANCE * len(live) < full else 1.0

@@ -36,7 +36,7 @@ from synchronizer_server.core.events import (
 from synchronizer_server.core.lineage import Ancestry
 from synchronizer_server.core.push_deadlines import Deadline, PushDeadlines
 from synchronizer_server.core.records import ContributionRecord
-from synchronizer_server.core.roster import Learner, countable
+from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.weights import contribution_weight
@@ -313,7 +313,6 @@ class PushHandler:
             learner = self.state.roster.find(learner_id)
             assert learner is not None, "the roster forgets no learner"
             learner.num_accepted = max(learner.num_accepted - 1, 0)
-            learner.num_tokens_merged = max(learner.num_tokens_merged - x.num_tokens, 0)
             learner.merged_steps[fragment] = x.local_step - x.num_steps
             # Its base includes all its earlier contributions, or it would have been refused.
             self.state.lineage.contribute(fragment, learner_id, min(x.base.global_step, published))
@@ -431,7 +430,6 @@ class PushHandler:
         round_.transfers_s.append(now - pending.asked_at)
         learner.observe_transfer(now - pending.asked_at)
         learner.num_accepted += 1
-        learner.num_tokens_merged = countable(learner.num_tokens_merged + header.num_tokens)
         learner.merged_steps[fragment] = header.local_step
         state.scale.observe(fragment, name, norm, header.num_steps)
         state.quarantine.accepted(name)

@@ -6,13 +6,17 @@ counters, shards and data leases that a restart needs. It holds no tensors and n
 The JSON form follows the fields, so a change to them needs a new `RECORD_FORMAT`. It is strict:
 every key must be present, no other key is allowed, and types must match exactly. Records are
 validated as untrusted input when read.
+
+Earlier releases must read these records, and they refuse unknown keys. The figures of ``accounts``
+are therefore stored in ``tokens_processed_by_learner``, under names such as ``"learner-0
+discarded"``. No learner id has a space, so those releases copy such entries and never look them up.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
 
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
@@ -81,6 +85,21 @@ class DrainRecord:
     has_left: bool
 
 
+class AccountRecord(NamedTuple):
+    """One learner's account of work, apart from its trained and merged tokens.
+
+    Attributes:
+        overwritten, discarded: see `Work`.
+        tokens_per_sync: see `LearnerAccount`.
+        reached_step: see `Coverage`; 0 without data leases.
+    """
+
+    overwritten: int = 0
+    discarded: int = 0
+    tokens_per_sync: int = 0
+    reached_step: int = 0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundRecord:
     """The state of a run after a round.
@@ -106,6 +125,7 @@ class RoundRecord:
         layout_fingerprint: fingerprint of the layout that the versions belong to.
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
+        accounts: by learner id; empty in a record of release 0.4.0 or earlier.
     """
 
     run_id: str
@@ -128,10 +148,15 @@ class RoundRecord:
     tokens_processed_by_learner: Mapping[str, int] = field(default_factory=dict)
     rolled_back: str = ""
     drains: tuple[DrainRecord, ...] = ()
+    accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, object]:
         """Returns the record as JSON values (digests as hex)."""
-        return {"format": RECORD_FORMAT, **form_of(RoundRecord).write(self)}
+        fields = form_of(RoundRecord).write(self)
+        for learner_id, figures in fields.pop("accounts").items():
+            for name, number in figures.items():
+                fields["tokens_processed_by_learner"][f"{learner_id} {name}"] = number
+        return {"format": RECORD_FORMAT, **fields}
 
     @classmethod
     def from_dict(cls, value: object) -> RoundRecord:
@@ -143,7 +168,9 @@ class RoundRecord:
         """
         fields = dict(expect(value, dict, "an object", "record"))
         check_format(take(fields, "format", form_of(int), "record"), RECORD_FORMAT, "record.format")
-        record: RoundRecord = form_of(RoundRecord).read(fields, "record")
+        if "accounts" in fields:
+            raise corrupt("record", "unknown key 'accounts'")
+        record = _with_accounts(form_of(RoundRecord).read({**fields, "accounts": {}}, "record"))
         _check_consistent(record)
         return record
 
@@ -159,6 +186,20 @@ class RoundRecord:
             DilocoError: ``STORE_CORRUPT``, as ``from_dict``, or when it is not JSON at all.
         """
         return cls.from_dict(strict_json(text, "record"))
+
+
+def _with_accounts(record: RoundRecord) -> RoundRecord:
+    """Moves the figures of the accounts out of the map in which they are stored."""
+    processed: dict[str, int] = {}
+    figures: dict[str, dict[str, int]] = {}
+    for key, number in record.tokens_processed_by_learner.items():
+        learner_id, _, name = key.partition(" ")
+        if name in AccountRecord._fields:
+            figures.setdefault(learner_id, {})[name] = number
+        else:
+            processed[key] = number
+    accounts = {learner_id: AccountRecord(**own) for learner_id, own in figures.items()}
+    return replace(record, tokens_processed_by_learner=processed, accounts=accounts)
 
 
 def _check_consistent(record: RoundRecord) -> None:

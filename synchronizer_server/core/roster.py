@@ -15,7 +15,7 @@ from enum import StrEnum
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values.counts import MAX_COUNT, MOST_STEPS
+from decoupled_diloco.values.counts import MOST_STEPS
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
@@ -24,19 +24,11 @@ from synchronizer_server.core.records import DrainRecord
 _RATE_SMOOTHING: Final = 0.2
 _RECENT_LOSSES: Final = 15
 
-MOST_TOKENS: Final = MAX_COUNT
-"""Cap on a learner's token counts, so that absurd reports cannot overflow a record."""
-
 MOST_STEPS_AHEAD: Final = 2**24
 """How far a reported local step may jump ahead and still be trusted.
 
 Reports are lost when a stream breaks, and a process may have trained alone for days.
 """
-
-
-def countable(num_tokens: int) -> int:
-    """Clamps a token count to `MOST_TOKENS`."""
-    return num_tokens if num_tokens < MOST_TOKENS else MOST_TOKENS  # noqa: FURB136 - cheaper
 
 
 class LearnerState(StrEnum):
@@ -75,7 +67,6 @@ class Learner:
         known_global_steps: global step of the version it has applied, by fragment.
         loss: last reported training loss, nats per token.
         recent_losses: the last few of them.
-        num_tokens: tokens reported over all incarnations.
         tokens_per_second: moving average.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
         reports_preparing: False if it is silent from a pull until the push's header.
@@ -83,7 +74,6 @@ class Learner:
         num_dropped: pushes dropped.
         num_refused: pushes refused.
         last_reason: reason code of its last push that was not accepted.
-        num_tokens_merged: sum of the tokens of its contributions, over all fragments.
         lease_lost: True once its data was reclaimed; this incarnation can no longer contribute.
         most_tokens_per_step: the highest value that it ever reported.
         merged_steps: by fragment, its local step at its last contribution.
@@ -110,7 +100,6 @@ class Learner:
     known_global_steps: tuple[int, ...] = ()
     loss: float | None = None
     recent_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_LOSSES))
-    num_tokens: int = 0
     tokens_per_second: float = 0.0
     transfer_s: float | None = None
     reports_preparing: bool = True
@@ -118,7 +107,6 @@ class Learner:
     num_dropped: int = 0
     num_refused: int = 0
     last_reason: str = ""
-    num_tokens_merged: int = 0
     lease_lost: bool = False
     most_tokens_per_step: float = 0.0
     merged_steps: dict[int, int] = field(default_factory=dict)
@@ -257,9 +245,17 @@ class Roster:
         learner.quarantine = reason
         self._taking_part = None
 
-    def restore(self, learner_id: str, *, incarnation: Incarnation, shard: int, local_step: int,
-                num_tokens: int, num_tokens_merged: int, last_seen_at: float,
-                expected: bool, drain: DrainRecord | None) -> None:  # fmt: skip
+    def restore(
+        self,
+        learner_id: str,
+        *,
+        incarnation: Incarnation,
+        shard: int,
+        local_step: int,
+        last_seen_at: float,
+        expected: bool,
+        drain: DrainRecord | None,
+    ) -> None:
         """Restores a learner from a round record.
 
         A drained learner stays drained. Any other is expected if it sent a heartbeat recently, and
@@ -279,8 +275,6 @@ class Roster:
             state=state,
             local_step=known_step,
             asked_step=known_step,
-            num_tokens=num_tokens,
-            num_tokens_merged=num_tokens_merged,
             drain=drain.reason if drain is not None else "",
         )
 
@@ -303,8 +297,6 @@ class Roster:
             if before.state is not LearnerState.DRAINED:
                 learner.drain = before.drain
             learner.local_step = learner.asked_step = before.local_step
-            learner.num_tokens = before.num_tokens
-            learner.num_tokens_merged = before.num_tokens_merged
             learner.transfer_s = before.transfer_s
             learner.num_accepted = before.num_accepted
             learner.num_dropped = before.num_dropped
@@ -357,7 +349,6 @@ class Roster:
         learner.reported_at = now
         learner.stepped = True
         learner.local_step = event.local_step
-        learner.num_tokens = countable(learner.num_tokens + event.num_tokens)
         if (per_step := event.num_tokens / event.num_steps) > learner.most_tokens_per_step:
             learner.most_tokens_per_step = per_step
             self._least_rate = None

@@ -28,3 +28,6 @@ class Rules:
 
     spares_slow_links: bool = True
     """Rounds wait neither for every link, nor for learners that are still joining."""
+
+    returns_discarded_data: bool = True
+    """Leased samples whose steps reached no fragment are leased again."""

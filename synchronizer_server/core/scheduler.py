@@ -79,11 +79,13 @@ class Scheduler:
         return self._try_end_grace(active, now)
 
     def _summary(self, round_: Round) -> RoundSummary:
-        """Builds the summary to persist, and marks the contributors' data as merged."""
+        """Builds the summary to persist, and settles the learners' work and data."""
         state = self.state
+        if round_.persisted_as is None:  # not again after a failure to persist
+            state.account.on_commit(round_, state.rules)
         if state.data is not None:
-            round_.merged_data += state.data.committed(
-                round_.accepted.values(), round_.fragment, state.num_fragments
+            round_.merged_data += state.data.settle(
+                lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
             )
             round_.data_totals = state.data.totals
         return round_.summary(state.pace.step_s or 0.0)

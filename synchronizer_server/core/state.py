@@ -10,6 +10,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
+from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord
 from synchronizer_server.core.effects import Effect
@@ -19,7 +20,7 @@ from synchronizer_server.core.links import SlowLinks
 from synchronizer_server.core.norm_bound import NormScale
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.quarantine import Quarantine
-from synchronizer_server.core.records import DrainRecord
+from synchronizer_server.core.records import AccountRecord, DrainRecord
 from synchronizer_server.core.roster import Roster
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.rules import Rules
@@ -46,6 +47,7 @@ class Restored:
             has been leased since.
         drains: learners that were asked to leave.
         inherited_tokens: in a branch, the tokens that its ancestors had trained.
+        accounts: the rest of each learner's account of work.
     """
 
     global_step: int
@@ -62,6 +64,7 @@ class Restored:
     has_just_gone_back: bool = False
     drains: tuple[DrainRecord, ...] = ()
     inherited_tokens: int = 0
+    accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,6 +90,7 @@ class CoreState:
         num_fragments: fragments of the layout, P; 0 until the first learner brings it.
         quorum: K in force.
         roster: the learners.
+        account: what became of their work.
         lineage: versions of the fragments.
         pace: moving averages.
         length: decides where the run ends.
@@ -128,6 +132,7 @@ class CoreState:
     num_fragments: int
     quorum: int
     roster: Roster
+    account: Account
     lineage: Lineage
     pace: Pace
     length: RunLength
@@ -180,7 +185,7 @@ class CoreState:
     @property
     def num_tokens(self) -> int:
         """The tokens that count towards ``total_tokens``."""
-        return min(self.inherited_tokens + sum(x.num_tokens for x in self.roster), MAX_COUNT)
+        return min(self.inherited_tokens + self.account.num_trained, MAX_COUNT)
 
     @property
     def progress(self) -> RunProgress:
@@ -220,6 +225,7 @@ def new_state(
         num_fragments=num_fragments,
         quorum=settings.quorum,
         roster=roster,
+        account=_account(pace, roster, restored),
         lineage=Lineage((), settings.retained_updates),
         pace=pace,
         length=RunLength(settings),
@@ -253,8 +259,6 @@ def new_state(
                 incarnation=incarnation,
                 shard=restored.shards[learner_id],
                 local_step=restored.local_steps.get(learner_id, 0),
-                num_tokens=restored.tokens_processed.get(learner_id, 0),
-                num_tokens_merged=restored.tokens_merged.get(learner_id, 0),
                 last_seen_at=now - ages_s.get(learner_id, 0.0),
                 expected=ages_s.get(learner_id, math.inf) < settings.heartbeat_timeout_s,
                 drain=drains.get(learner_id),
@@ -262,6 +266,23 @@ def new_state(
         state.inherited_tokens = restored.inherited_tokens
         state.length = RunLength(settings, restored.global_step, state.num_tokens)
     return state
+
+
+def _account(pace: Pace, roster: Roster, restored: Restored | None) -> Account:
+    if restored is None:
+        return Account(pace, roster)
+    went_back = restored.data.went_back
+    account = Account(pace, roster, 0 if went_back is None else went_back.term)
+    for learner_id in sorted(restored.incarnations):
+        account.restore(
+            learner_id,
+            restored.accounts.get(learner_id),
+            trained=restored.tokens_processed.get(learner_id, 0),
+            merged=restored.tokens_merged.get(learner_id, 0),
+            local_step=restored.local_steps.get(learner_id, 0),
+            global_step=restored.global_step,
+        )
+    return account
 
 
 def _claims_s(restored: Restored, settings: RunSettings) -> float:

@@ -296,6 +296,7 @@ class SynchronizerCore:
         if before is not None and before.incarnation >= event.incarnation:
             return
         learner = self.state.roster.join(event, now)
+        self.state.account.on_joined(event, self.state.rules)
         if before is not None:
             self._pushes.drop_learner(event.learner_id, Reason.FENCED, "a later incarnation joined")
             self._seeding.on_lost(event.learner_id, before.incarnation)
@@ -313,6 +314,7 @@ class SynchronizerCore:
         trusted = self.state.roster.reported(learner, event, now)
         if trusted is None:
             return
+        self.state.account.on_reported(trusted)
         self._data.on_reported(trusted)
         median = self.state.roster.median_step_s()
         if median is not None and median != self.state.pace.step_s:

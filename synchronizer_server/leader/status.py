@@ -9,7 +9,6 @@ from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
@@ -69,7 +68,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
             sync_seconds=pace.sync_s or 0.0,
             grace_seconds=pace.grace_s(),
         ),
-        totals=engine.totals.to_message(min(sum(x.num_tokens_merged for x in learners), MAX_COUNT)),
+        totals=engine.totals.to_message(state.account.num_merged),
         uptime_seconds=now - engine.started_at,
         snapshot=engine.snapshots.status(),
         role="leading",
@@ -193,6 +192,7 @@ def _learner(
     position: tuple[int, int],
 ) -> pb.LearnerStatus:
     totals = engine.totals
+    work = engine.core.state.account.of(learner.learner_id).work
     stalled_s = engine.health.stalls.stalled_s(learner.learner_id, now)
     return pb.LearnerStatus(
         learner_id=learner.learner_id,
@@ -210,11 +210,14 @@ def _learner(
         dropped=learner.num_dropped,
         refused=learner.num_refused,
         last_reason=learner.last_reason,
-        tokens_merged=learner.num_tokens_merged,
+        tokens_merged=work.merged,
+        tokens_overwritten=work.overwritten,
+        tokens_discarded=work.discarded,
+        merged_share=work.merged_share,
         labels=labels,
         data_position=position[0],
         data_stop=position[1],
-        tokens_processed=learner.num_tokens,
+        tokens_processed=work.trained,
         quarantine=learner.quarantine,
         protocol_version=learner.protocol,
         stalled_seconds=stalled_s,

@@ -140,6 +140,7 @@ def _relabelled(
         num_tokens_merged=0,
         tokens_merged_by_learner={},
         tokens_processed_by_learner={},
+        accounts={},
         data=dataclasses.replace(envelope.record.data, lost={}, went_back=None),
     )
     stored = Envelope(

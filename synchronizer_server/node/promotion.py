@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.values.counts import MAX_COUNT
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.leader.engine import Engine
@@ -156,11 +155,11 @@ class PromotionHandler:
         else:
             state = engine.core.state
             term, global_step = state.term, state.committed
-            tokens = {x.learner_id: x.num_tokens_merged for x in state.roster}
+            tokens = {name: x.merged for name, x in state.account.items()}
         return pb.PromoteResponse(
             record_term=term,
             global_step=global_step,
             in_sync=engine is not None or copy.was_in_sync,
             silent_seconds=None if engine is not None else copy.silent_s(),
-            tokens_merged={name: min(number, MAX_COUNT) for name, number in tokens.items()},
+            tokens_merged=tokens,
         )

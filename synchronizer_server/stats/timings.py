@@ -44,8 +44,8 @@ class Baseline:
         """Reads the restored counts. Call it before the core handles any event."""
         totals = None if state.data is None else state.data.totals
         return cls(
-            reported={x.learner_id: x.num_tokens for x in state.roster},
-            merged={x.learner_id: x.num_tokens_merged for x in state.roster},
+            reported={name: x.trained for name, x in state.account.items()},
+            merged={name: x.merged for name, x in state.account.items()},
             data_merged=0 if totals is None else totals.merged,
             data_returned=0 if totals is None else totals.returned,
         )

@@ -10,7 +10,6 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.data.records import DataRecord
 from synchronizer_server.core.effects import Outcome, RoundSummary
 from synchronizer_server.core.records import DrainRecord, RoundRecord
-from synchronizer_server.core.roster import MOST_TOKENS
 from synchronizer_server.core.state import CoreState, Restored
 from synchronizer_server.membership.base import MembershipState
 
@@ -125,10 +124,7 @@ def make_record(
         summary: the round; None for the seed and for the start of a term.
     """
     learners = sorted(state.roster, key=lambda x: x.learner_id)
-    merged = {x.learner_id: x.num_tokens_merged for x in learners}
-    for later in (r for r in state.rounds if r.global_step > global_step):
-        for contribution in later.accepted.values():
-            merged[contribution.learner_id] -= contribution.num_tokens  # not in this cut yet
+    accounts = state.account.items()
     return RoundRecord(
         run_id=state.settings.run_id,
         group=0,
@@ -143,11 +139,12 @@ def make_record(
         local_steps={x.learner_id: x.local_step for x in learners},
         quorum=state.quorum if state.quorum != state.settings.quorum else 0,
         leases=state.data.leases if state.data is not None else (),
-        num_tokens_merged=min(sum(merged.values()), MOST_TOKENS),
-        tokens_merged_by_learner=merged,
+        num_tokens_merged=state.account.num_merged,
+        tokens_merged_by_learner={name: x.merged for name, x in accounts},
         layout_fingerprint=fingerprint,
         data=state.data.record if state.data is not None else DataRecord(),
-        tokens_processed_by_learner={x.learner_id: x.num_tokens for x in learners},
+        tokens_processed_by_learner={name: x.trained for name, x in accounts},
+        accounts={name: x.record for name, x in accounts},
         rolled_back=summary.rolled_back if summary else "",
         drains=tuple(
             DrainRecord(learner_id=x.learner_id, reason=x.drain, has_left=x.state.has_left)
@@ -184,6 +181,7 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         quorum=chosen or record.quorum or quorum,
         ages_s=None if not members else {x: m.age_s for x, m in members.items()},
         tokens_processed=record.tokens_processed_by_learner,
+        accounts=record.accounts,
         data=record.data,
         leases=record.leases,
         has_just_gone_back=(

@@ -43,7 +43,7 @@ def _plain(value: object) -> object:
         return {"bytes": value.hex()}
     if isinstance(value, Mapping):
         return {"map": [[key, _plain(item)] for key, item in value.items()]}
-    if isinstance(value, events.PushKey | versions.Incarnation):
+    if isinstance(value, events.PushKey | versions.Incarnation | records.AccountRecord):
         return {type(value).__name__: {k: _plain(v) for k, v in value._asdict().items()}}
     if isinstance(value, Sequence) and not isinstance(value, str):
         return [_plain(item) for item in value]

@@ -48,7 +48,13 @@ class DataDispatcher:
         state = self.state
         if state.data is None:
             return
-        state.data.joined(event.learner_id, event.incarnation, event.previous, event.claims)
+        state.data.joined(
+            event.learner_id,
+            event.incarnation,
+            event.previous,
+            event.claims,
+            keeps_marks=state.rules.returns_discarded_data,
+        )
         if state.claimants is not None:
             state.claimants.discard(event.learner_id)
             if not state.claimants:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
 from typing import Final
 
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.records import DataLease, DataRange
 
 _MAX_MARKS: Final = 4096
@@ -15,7 +20,7 @@ _MAX_REQUESTS: Final = 8
 
 @dataclass(slots=True, kw_only=True)
 class OpenLease:
-    """A lease that is not completely merged."""
+    """A lease whose samples from ``merged_to`` on are neither merged nor returned."""
 
     lease: DataLease
     merged_to: int
@@ -37,7 +42,6 @@ class Holder:
         in_use: id of the lease that it last reported training on. Until its first report, the
             leases that it claimed at Join count as trained.
         marks: (local step, lease in use, position in it) as reported, in order.
-        contributed: highest local step of a committed contribution, by fragment.
         requests: the newest request ids and the leases granted for them.
         has_merged: whether any of its data was merged since its last lease.
         num_good_leases: its leases that followed such a merge, since its last trial of a suspect.
@@ -47,7 +51,6 @@ class Holder:
     leases: dict[int, OpenLease] = field(default_factory=dict)
     in_use: int = 0
     marks: list[tuple[int, int, int]] = field(default_factory=list)
-    contributed: dict[int, int] = field(default_factory=dict)
     requests: OrderedDict[str, DataLease] = field(default_factory=OrderedDict)
     has_merged: bool = False
     num_good_leases: int = 0
@@ -76,26 +79,34 @@ class Holder:
             # Dropping a mark only delays merging; it never counts untrained data as merged.
             del self.marks[1 : _MAX_MARKS // 2 : 2]
 
-    def roll(self) -> list[DataRange]:
-        """Marks as merged, and returns, the data that has now reached every fragment."""
-        floor = min(self.contributed.values())
-        reached = None
-        while self.marks and self.marks[0][0] <= floor:
-            reached = self.marks.pop(0)
-        if reached is None:
-            return []
-        _, lease_id, position = reached
-        merged = []
-        for open_lease in list(self.leases.values()):
-            where = open_lease.lease.where
-            if open_lease.lease.lease_id > lease_id:
+    def settle(
+        self, coverage: Coverage, num_fragments: int
+    ) -> tuple[list[DataRange], list[DataRange]]:
+        """Removes the samples that can reach no further fragment from the leases.
+
+        Returns:
+            The ranges that are merged, and those whose work was discarded. The samples of one
+            report cannot be told apart, so they are merged only if all its steps are.
+        """
+        count = bisect_right(self.marks, coverage.closed_step(num_fragments), key=itemgetter(0))
+        merged: list[DataRange] = []
+        discarded: list[DataRange] = []
+        for is_merged, marks in groupby(self.marks[:count], lambda x: coverage.settle(x[0])):
+            _, lease_id, position = max(marks)
+            (merged if is_merged else discarded).extend(self._advance_to(lease_id, position))
+        del self.marks[:count]
+        self.has_merged |= bool(merged)
+        return merged, discarded
+
+    def _advance_to(self, lease_id: int, position: int) -> Iterator[DataRange]:
+        """Removes and yields the open samples before a position in a lease."""
+        for own_id, open_lease in list(self.leases.items()):
+            if own_id > lease_id:
                 break
-            in_use = open_lease.lease.lease_id == lease_id
-            merged_to = min(max(position, open_lease.merged_to), where.stop)
-            merged_to = merged_to if in_use else where.stop
-            if merged_to > open_lease.merged_to:
-                merged.append(DataRange(where.epoch, open_lease.merged_to, merged_to))
-                open_lease.merged_to, self.has_merged = merged_to, True
-            if merged_to == where.stop:
-                del self.leases[open_lease.lease.lease_id]
-        return merged
+            where = open_lease.lease.where
+            stop = min(position, where.stop) if own_id == lease_id else where.stop
+            if stop > open_lease.merged_to:
+                yield DataRange(where.epoch, open_lease.merged_to, stop)
+                open_lease.merged_to = stop
+            if stop == where.stop:
+                del self.leases[own_id]

@@ -1,9 +1,9 @@
 """Data leases: ranges of the training data that are assigned to incarnations.
 
-Each epoch is handed out once, in ranges. A range counts as merged up to the position that its
-holder has contributed to every fragment. When a holder dies, the remainder is returned and leased
-again. No sample is skipped or fully merged twice; at most a dead learner's unmerged remainder is
-trained again. The exception is samples on which scripts keep raising; see `suspects`.
+Each epoch is handed out once, in ranges. A sample is settled once its step can reach no further
+fragment. It is merged if the account of work says that the step has reached one, and is otherwise
+returned and leased again. So is the remainder of a holder that dies. No sample is skipped or listed
+as merged twice. The exception is samples on which scripts keep raising; see `suspects`.
 
 Merged positions advance only with committed rounds, so they agree with the round records. After a
 restart, holders claim the leases granted since the last record. No new lease is granted during this
@@ -16,10 +16,11 @@ are reclaimed and the learner continues with new ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
 from synchronizer_server.core.data.holders import Holder, OpenLease
 from synchronizer_server.core.data.records import (
@@ -32,7 +33,6 @@ from synchronizer_server.core.data.records import (
 )
 from synchronizer_server.core.data.returning import Returning
 from synchronizer_server.core.data.suspects import Suspects
-from synchronizer_server.core.records import ContributionRecord
 
 MAX_UNTRAINED_LEASES: Final = 512
 """Limit on an incarnation's unstarted leases. It must train on them to get more."""
@@ -171,24 +171,24 @@ class DataLeases:
             for failed in filter(None, map(given.common, held[first:last])):
                 self._suspects.add_failure(failed, num_steps)
 
-    def committed(
-        self, contributions: Iterable[ContributionRecord], fragment: int, num_fragments: int
+    def settle(
+        self, coverage_of: Callable[[str], Coverage], num_fragments: int
     ) -> tuple[DataRange, ...]:
-        """Records the contributions of a round that is being committed.
+        """Settles samples as a round is committed, and frees those whose work was discarded.
+
+        Args:
+            coverage_of: returns a learner's coverage, which includes the round.
+            num_fragments: P.
 
         Returns:
-            The ranges that are merged into every fragment from now on, and those that are
-            `SetAside` with this round.
+            The ranges that are merged from now on, and those that are `SetAside` with this round.
         """
-        for item in contributions:
-            holder = self._holders.get(item.learner_id)
-            if holder is not None and holder.incarnation == item.incarnation:
-                before = holder.contributed.get(fragment, 0)
-                holder.contributed[fragment] = max(before, item.local_step)
         merged: list[DataRange] = []
-        for _, holder in sorted(self._holders.items()):
-            if len(holder.contributed) == num_fragments and holder.leases:
-                merged += holder.roll()
+        for learner_id, holder in sorted(self._holders.items()):
+            if holder.leases and holder.marks:
+                reached, discarded = holder.settle(coverage_of(learner_id), num_fragments)
+                merged += reached
+                self._set_free(discarded)
         for bad in (x for suspect in self._suspects.bad for x in self._free.common(suspect)):
             self._free.carve(bad)
             merged.append(SetAside(bad.epoch, bad.start, bad.stop))
@@ -235,11 +235,13 @@ class DataLeases:
         return self._return(holder, list(holder.leases))
 
     def _return(self, holder: Holder, lease_ids: Iterable[int]) -> int:
+        return self._set_free([holder.leases.pop(x).rest for x in lease_ids])
+
+    def _set_free(self, ranges: Iterable[DataRange]) -> int:
         num_samples = 0
-        for lease_id in lease_ids:
-            rest = holder.leases.pop(lease_id).rest
-            self._free.give(rest)
-            num_samples += rest.num_samples
+        for returned in ranges:
+            self._free.give(returned)
+            num_samples += returned.num_samples
         self._num_returned += num_samples
         return num_samples
 
@@ -279,7 +281,7 @@ class DataLeases:
         own = self._holders.get(learner_id)
         own_leases = own.leases if own is not None and own.incarnation <= previous else {}
         others = self._rests_of_others(learner_id, previous)
-        for claim in claims:
+        for claim in claims if has_missed else _unsettled(claims, own_leases):
             known = own_leases.get(claim.lease_id)
             if known is not None and known.lease.where != claim.where:
                 return f"lease {claim.lease_id} covers a different range"
@@ -330,11 +332,13 @@ class DataLeases:
         incarnation: Incarnation,
         previous: Incarnation | None,
         claims: Sequence[DataLease],
+        *,
+        keeps_marks: bool = True,
     ) -> int:
         """Gives a new incarnation the leases that it claims. Check ``why_lost`` first.
 
         The learner's other leases are reclaimed. Used-up leases older than the newest claim stay
-        with it and need not be claimed.
+        with it and need not be claimed. With ``keeps_marks``, so do the positions that it reported.
 
         Returns:
             The number of samples reclaimed.
@@ -353,8 +357,12 @@ class DataLeases:
             lost = [
                 x for x in before.leases if x > newest or not (kept or (is_older and x in claimed))
             ]
+            if kept or is_older:
+                claims = _unsettled(claims, before.leases)
             num_returned = self._return(before, lost)
             holder.leases = before.leases
+            if kept and keeps_marks and holder.leases:
+                holder.marks = before.marks
         for claim in sorted(claims, key=lambda x: x.lease_id):
             if claim.lease_id in holder.leases:
                 continue
@@ -426,3 +434,13 @@ class DataLeases:
             where = in_use.lease.where
             found[learner_id] = (min(max(position, where.start), where.stop), where.stop)
         return found
+
+
+def _unsettled(claims: Sequence[DataLease], open_ids: Iterable[int]) -> list[DataLease]:
+    """Returns the claims from the holder's oldest open lease on.
+
+    A learner also claims the leases that it has used up. Leases are settled in order, and the
+    discarded samples of an older one may be free or have a new holder by now.
+    """
+    oldest = min(open_ids, default=0)
+    return [x for x in claims if x.lease_id >= oldest]

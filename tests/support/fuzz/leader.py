@@ -33,8 +33,8 @@ from decoupled_diloco.v1 import (
 )
 from decoupled_diloco.v1.probe_pb2_grpc import add_ProbeServiceServicer_to_server
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import RoundState
+from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.rpc.guard import Guard, identify_by
@@ -269,17 +269,19 @@ class Leader:
             committed=state.committed,
             versions=tuple(self.engine.updates.versions()),
             quorum=state.quorum,
-            honest=tuple(_known(state.roster.find(x)) for x in HONEST),
+            honest=tuple(_known(state, x) for x in HONEST),
             ids=frozenset(x.learner_id for x in state.roster),
         )
 
 
-def _known(learner: Learner | None) -> tuple[object, ...]:
+def _known(state: CoreState, learner_id: str) -> tuple[object, ...]:
+    learner = state.roster.find(learner_id)
     if learner is None:
         return ()
+    own = state.account.of(learner_id)
     return (
         learner.learner_id, learner.incarnation, learner.shard, learner.local_step,
-        learner.num_tokens, learner.num_tokens_merged, str(learner.state), learner.drain,
+        own.trained, own.merged, str(learner.state), learner.drain,
     )  # fmt: skip
 
 

@@ -8,10 +8,10 @@ from itertools import count
 
 import pytest
 
-from decoupled_diloco.values.versions import Incarnation, Version
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRange, SetAside
-from synchronizer_server.core.records import ContributionRecord
 from tests.support.core.leases_kit import ONE, grant, reloaded
 
 LEASE_LENGTH, SYNC_INTERVAL = 64, 4
@@ -27,6 +27,7 @@ class Fleet:
         self.leases = DataLeases(length=0, lease_length=LEASE_LENGTH)
         self.fails, self.batch_size, self.numbers = fails, batch_size, count(1)
         self.merged, self.set_aside, self.num_failures = [], [], 0
+        self.coverages = {}
         self.processes = {name: self.process(name) for name in "abc"[:num_learners]}
 
     def run(self, num_steps):
@@ -43,6 +44,7 @@ class Fleet:
     def process(self, name):
         own, queue = Incarnation(1, next(self.numbers)), deque()
         self.leases.joined(name, own, None, ())
+        self.coverages[name] = Coverage()
         for step in count():
             while len(queue) < LEASE_LENGTH + self.batch_size:
                 lease = self.leases.grant(name, own, str(next(self.numbers)))
@@ -57,15 +59,12 @@ class Fleet:
             place = {"local_step": step + 1, "lease_id": lease_id, "position": last + 1}
             self.leases.reported(name, own, **place)
             if step % SYNC_INTERVAL == SYNC_INTERVAL - 1:
-                self.merge(name, own, step + 1)
+                self.merge(name, step + 1)
             yield True
 
-    def merge(self, name, own, local_step):
-        push = ContributionRecord(
-            learner_id=name, incarnation=own, base=Version(1, 0, b""), local_step=local_step,
-            num_tokens=1, num_steps=1, weight=1.0,
-        )  # fmt: skip
-        for x in self.leases.committed([push], 0, 1):
+    def merge(self, name, local_step):
+        self.coverages[name].on_merged(0, local_step - SYNC_INTERVAL, local_step)
+        for x in self.leases.settle(self.coverages.get, 1):
             (self.set_aside if isinstance(x, SetAside) else self.merged).extend(
                 range(x.start, x.stop)
             )

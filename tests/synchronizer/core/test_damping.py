@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.damping import Damper
-from synchronizer_server.core.records import ContributionRecord, DrainRecord
+from synchronizer_server.core.records import AccountRecord, ContributionRecord, DrainRecord
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import Restored, new_state
 
@@ -17,9 +17,11 @@ UNDAMPED = [1.0] * P
 
 
 class Fleet:
-    """Eight planned learners, of which ``names`` have contributed to the run."""
+    """Planned learners, of which ``names`` have contributed ``sizes`` tokens per sync."""
 
-    def __init__(self, names="ab"):
+    def __init__(self, names="ab", sizes=(), planned=8):
+        self.sizes = dict(zip(names, sizes, strict=False))
+        self.planned = planned
         self.names, self.global_step, self.local_steps = names, 0, Counter()
         self.restart()
 
@@ -29,9 +31,10 @@ class Fleet:
             incarnations=dict.fromkeys(self.names, LIFE),
             shards={name: shard for shard, name in enumerate(self.names)},
             tokens_merged=dict.fromkeys(self.names, 1),
+            accounts={x: AccountRecord(tokens_per_sync=size) for x, size in self.sizes.items()},
             drains=tuple(DrainRecord(learner_id=x, reason="done", has_left=True) for x in drained),
         )  # fmt: skip
-        settings = RunSettings(num_learners=8, num_fragments=P, sync_interval=H)
+        settings = RunSettings(num_learners=self.planned, num_fragments=P, sync_interval=H)
         self.damper = Damper(new_state(settings, term=1, num_fragments=P, restored=restored, now=0))
 
     def round(self, lengths, live=()):
@@ -98,6 +101,25 @@ def test_fleet_is_damped_while_less_than_half_of_it_is_live():
     assert fleet.syncs(live="abcd", a=1) == UNDAMPED
     assert fleet.syncs(20, live="a", a=1) == [math.sqrt(1 / 8)] * 20 * P
     assert fleet.syncs(live="abcdefgh", a=1) == UNDAMPED
+
+
+@pytest.mark.parametrize(
+    ("sizes", "live", "factor"),
+    [
+        pytest.param((100, 700), "a", math.sqrt(1 / 8), id="the large site is lost"),
+        pytest.param((700, 100), "a", 1, id="the small site is lost"),
+        pytest.param((900, 100, 100, 100), "a", 1, id="most learners but few tokens are lost"),
+        pytest.param((100, 100, 1400), "ab", math.sqrt(1 / 8), id="few learners but most tokens"),
+        pytest.param((100, 120), "a", 1, id="one of two similar sites is lost"),
+    ],
+)
+def test_shrunken_fleet_is_measured_in_tokens(sizes, live, factor):
+    fleet = Fleet("abcd"[: len(sizes)], sizes, planned=len(sizes))
+    assert fleet.syncs(live=live, a=1) == [factor] * P
+
+
+def test_large_guest_of_a_complete_fleet_is_not_missed():
+    assert Fleet("abc", (100, 100, 1400), planned=2).syncs(live="ab", a=1) == UNDAMPED
 
 
 def test_learners_that_never_came_or_were_not_planned_are_not_missed():

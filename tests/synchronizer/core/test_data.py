@@ -151,7 +151,7 @@ def test_after_a_restart_leases_stay_until_they_expire():
         quorum=1, data=data_leases.record, leases=data_leases.leases,
     )  # fmt: skip
     again = Script(s.settings, restored=restored, term=2)
-    assert again.core.state.roster.find("a").num_tokens == 7
+    assert again.core.state.account.of("a").trained == 7
     previous, claims = Incarnation(1, 1), (held,)
     assert again.core.lease_refusal("a", previous, claims, 1.0) is None
     again.advance(TIMEOUT_S - 0.1)

@@ -11,21 +11,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError
-from decoupled_diloco.values.versions import Incarnation, Version
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import DataLease, DataLeases
 from synchronizer_server.core.data.records import (
     DataRange,
     check_data,
 )
-from synchronizer_server.core.records import ContributionRecord
 from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
 
 
-def contribution(learner_id: str, incarnation: Incarnation, step: int) -> ContributionRecord:
-    return ContributionRecord(
-        learner_id=learner_id, incarnation=incarnation, base=Version(1, 0, b"a" * 32),
-        local_step=step, num_tokens=1, num_steps=1, weight=1.0,
-    )  # fmt: skip
+def settle(data_leases: DataLeases, *steps: int) -> tuple[DataRange, ...]:
+    """Settles the leases of a learner that has contributed up to a step in each fragment."""
+    return data_leases.settle(lambda _: coverage_to(dict(enumerate(steps))), len(steps))
+
+
+def coverage_to(steps: dict[int, int]) -> Coverage:
+    coverage = Coverage()
+    for fragment, step in steps.items():
+        coverage.on_merged(fragment, 0, step)
+    return coverage
 
 
 def test_ranges_follow_each_other_and_end_with_the_epoch():
@@ -54,9 +59,9 @@ def test_a_range_is_merged_up_to_the_lowest_step_contributed_to_any_fragment():
     lease = grant(data_leases, "a")
     for step in range(1, 6):
         data_leases.reported("a", ONE, local_step=step, lease_id=lease.lease_id, position=2 * step)
-    assert data_leases.committed([contribution("a", ONE, 4)], 0, 2) == ()
-    assert data_leases.committed([contribution("a", ONE, 2)], 1, 2) == (DataRange(0, 0, 4),)
-    assert data_leases.committed([contribution("a", ONE, 9)], 1, 2) == (DataRange(0, 4, 8),)
+    assert settle(data_leases, 4, 0) == ()
+    assert settle(data_leases, 4, 2) == (DataRange(0, 0, 4),)
+    assert settle(data_leases, 4, 9) == (DataRange(0, 4, 8),)
     assert data_leases.record.num_merged == 8
     assert data_leases.totals.leased == 2
 
@@ -65,7 +70,7 @@ def test_the_rest_of_a_dead_learner_comes_first_and_in_order():
     data_leases = DataLeases(length=20, lease_length=4)
     leases = [grant(data_leases, "a"), grant(data_leases, "b"), grant(data_leases, "a")]
     data_leases.reported("a", ONE, local_step=1, lease_id=leases[0].lease_id, position=2)
-    assert data_leases.committed([contribution("a", ONE, 1)], 0, 1) == (DataRange(0, 0, 2),)
+    assert settle(data_leases, 1) == (DataRange(0, 0, 2),)
     assert data_leases.give_back("a", ONE) == 2 + 4
     assert data_leases.give_back("a", ONE) == 0, "once"
     assert data_leases.record.returned == (DataRange(0, 2, 4), DataRange(0, 8, 12))
@@ -88,7 +93,7 @@ def test_lost_incarnation_cannot_change_the_leases():
     lease = grant(data_leases, "a")
     data_leases.give_back("a", ONE)
     data_leases.reported("a", ONE, local_step=1, lease_id=lease.lease_id, position=8)
-    assert data_leases.committed([contribution("a", ONE, 1)], 0, 1) == ()
+    assert settle(data_leases, 1) == ()
     assert data_leases.record.num_merged == 0
 
 
@@ -258,17 +263,18 @@ class Reference:
 
     def commit(self, _name: str, _process: Process) -> None:
         fragment = self.rng.randrange(self.num_fragments)
-        counted = []
         for name, step, number in self.pending:
             process = self.processes.get(name)
             if process is None or process.incarnation.number != number:
                 continue
             before = process.contributed.get(fragment, 0)
             process.contributed[fragment] = max(before, step)
-            counted.append(contribution(name, process.incarnation, step))
         self.pending.clear()
         before_merged = Counter(self.merged)
-        for merged in self.data_leases.committed(counted, fragment, self.num_fragments):
+        steps = {name: process.contributed for name, process in self.processes.items()}
+        for merged in self.data_leases.settle(
+            lambda name: coverage_to(steps.get(name, {})), self.num_fragments
+        ):
             for i in range(merged.start, merged.stop):
                 self.merged[merged.epoch, i] += 1
         really = set().union(*(p.merged(self.num_fragments) for p in self.processes.values()))

@@ -55,12 +55,14 @@ def test_messages_from_an_earlier_incarnation_change_nothing():
 def test_new_incarnation_keeps_the_learner_counts():
     s = Script().warm("a", "b", "c")
     before = s.core.state.roster.find("a")
+    work = s.core.state.account.of("a").work
     s.up("a")
     after = s.core.state.roster.find("a")
     assert after is not before
-    for name in ("shard", "local_step", "num_tokens", "num_tokens_merged", "num_accepted"):
+    for name in ("shard", "local_step", "num_accepted"):
         assert getattr(after, name) == getattr(before, name)
     assert after.num_accepted == 6
+    assert s.core.state.account.of("a").work == work
 
 
 # -- live and progressing are separate ---------------------------------------------------------
@@ -363,7 +365,7 @@ def restored_from(old: Script) -> Restored:
         incarnations={x.learner_id: x.incarnation for x in state.roster},
         shards={x.learner_id: x.shard for x in state.roster},
         local_steps={x.learner_id: x.local_step for x in state.roster},
-        tokens_merged={x.learner_id: x.num_tokens_merged for x in state.roster},
+        tokens_merged={name: x.merged for name, x in state.account.items()},
         quorum=state.quorum,
     )
 

@@ -207,7 +207,7 @@ def restored_from(old: Script):
         incarnations={x.learner_id: x.incarnation for x in state.roster},
         shards={x.learner_id: x.shard for x in state.roster},
         local_steps={x.learner_id: x.local_step for x in state.roster},
-        tokens_merged={x.learner_id: x.num_tokens_merged for x in state.roster},
+        tokens_merged={name: x.merged for name, x in state.account.items()},
         quorum=state.quorum,
     )
 

@@ -104,7 +104,7 @@ async def test_a_restart_in_the_middle_changes_no_bit(
         assert not any(x.joined.seed for x in learners)
         await turns(second, learners, 4)
         assert states_of(second) == expected
-        assert second.engine.core.state.roster.find("a").num_tokens_merged == 5 * 64
+        assert second.engine.core.state.account.of("a").merged == 5 * 64
     finally:
         await second.stop()
 

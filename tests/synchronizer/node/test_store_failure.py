@@ -74,7 +74,7 @@ async def test_a_record_counts_the_tokens_of_its_own_cut_alone(
             await fleet.committed_is(1)
         record, _ = store.load()
         assert (record.global_step, record.num_tokens_merged) == (1, 64)
-        assert fleet.engine.core.state.roster.find("a").num_tokens_merged == 128
+        assert fleet.engine.core.state.roster.find("a").num_accepted == 2
 
 
 def only_round_1(self: FailingStore, record: RoundRecord, *args: object) -> None:

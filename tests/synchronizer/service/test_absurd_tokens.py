@@ -36,5 +36,5 @@ async def test_token_count_overflow_does_not_fail_a_round(tmp_path: Path, durabi
 
     again = await fleet().start()
     assert again.committed == committed
-    assert again.engine.core.state.roster.find("evil").num_tokens == MAX_COUNT
+    assert again.engine.core.state.account.of("evil").trained == MAX_COUNT
     await again.stop()

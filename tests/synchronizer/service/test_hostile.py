@@ -265,7 +265,8 @@ async def test_replays_old_incarnations_lower_terms_and_absurd_counters_change_n
         assert (replayed.outcome, replayed.reason) == (ACCEPTED, "DUPLICATE")
         learner = fleet.engine.core.state.roster.find("evil")
         assert learner is not None
-        assert learner.num_tokens_merged == 2 * 64, "twice what it reported per step, no more"
+        merged = fleet.engine.core.state.account.of("evil").merged
+        assert merged == 2 * 64, "twice what it reported per step, no more"
         assert learner.merged_steps[1] <= 1 + 8
         old = types_pb2.Incarnation(term=1, number=0)
         for changes, reason in [

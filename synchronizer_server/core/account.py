@@ -1,0 +1,245 @@
+"""The account of work: what became of the tokens that each learner has trained.
+
+A step trains every fragment, and has one of three fates in each:
+
+- *merged*: a committed push includes it.
+- *overwritten*: it was taken between a push and its update, within the delay that ``overlap``
+  allows. This is the ordinary price of never waiting.
+- *discarded*: it was lost to a longer delay, a missed round or a crash.
+
+Each round *settles* the learners' work on its fragment, and later work is pending. The account
+needs only step reports and the headers of pushes, which every release sends to the leader, whatever
+route its tensors take. It costs constant time per report, and per learner in a round.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import ItemsView
+from dataclasses import dataclass, field
+from typing import Final
+
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.versions import Incarnation
+from decoupled_diloco.values.work import Work
+from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.events import LearnerJoined, StepReported
+from synchronizer_server.core.pacing import Pace
+from synchronizer_server.core.records import AccountRecord, ContributionRecord
+from synchronizer_server.core.roster import Roster
+from synchronizer_server.core.rounds import Round
+from synchronizer_server.core.rules import Rules
+
+_AVERAGED_SYNCS: Final = 4
+
+
+@dataclass(slots=True, kw_only=True)
+class LearnerAccount:
+    """The work of one learner id, over all its incarnations.
+
+    Attributes:
+        trained, merged, overwritten: see `Work`.
+        settled: the sum of ``settled_by_fragment``.
+        settled_by_fragment: how many of the trained tokens have met their fate in each fragment.
+        tokens_per_sync: its usual tokens in H steps of the median learner; 0 if it is unknown.
+        num_averaged: the pushes in that moving average.
+        local_step: the last step that ``trained`` includes.
+        has_reported: whether its newest incarnation has reported a step.
+        continues: whether that incarnation continues the training of the one before.
+        coverage: the steps that have reached a fragment; kept only with data leases.
+        covered_since: the first incarnation whose pushes belong to ``coverage``.
+    """
+
+    trained: int = 0
+    merged: int = 0
+    overwritten: int = 0
+    settled: int = 0
+    settled_by_fragment: dict[int, int] = field(default_factory=dict)
+    tokens_per_sync: float = 0.0
+    num_averaged: int = 0
+    local_step: int = 0
+    has_reported: bool = False
+    continues: bool = False
+    coverage: Coverage = field(default_factory=Coverage)
+    covered_since: Incarnation | None = None
+
+    @property
+    def discarded(self) -> int:
+        """See `Work`. It falls if a late push delivers work that a round had gone without."""
+        return _countable(self.settled - self.merged - self.overwritten)
+
+    @property
+    def work(self) -> Work:
+        """The current totals."""
+        return Work(self.trained, self.merged, self.overwritten, self.discarded)
+
+    @property
+    def record(self) -> AccountRecord:
+        """The part of a round record that complements ``trained`` and ``merged``."""
+        return AccountRecord(
+            overwritten=self.overwritten,
+            discarded=self.discarded,
+            tokens_per_sync=_countable(round(self.tokens_per_sync)),
+            reached_step=self.coverage.reached_step,
+        )
+
+    def settle(self, fragment: int, num_pending: int = 0) -> int:
+        """Settles all but the newest tokens in a fragment. Returns how many that adds."""
+        num_settled = max(self.trained - num_pending, 0)
+        num_added = num_settled - self.settled_by_fragment.get(fragment, 0)
+        self.settled_by_fragment[fragment] = num_settled
+        self.settled += num_added
+        return num_added
+
+
+class Account:
+    """The work of all learners since the seed.
+
+    Args:
+        pace: the pace of the fleet, with the run's settings and number of fragments.
+        roster: the learners.
+        restored_term: the first term after the last restore of a snapshot; 0 without one.
+
+    Attributes:
+        num_trained: tokens trained by all learners.
+    """
+
+    def __init__(self, pace: Pace, roster: Roster, restored_term: int = 0) -> None:
+        self.num_trained = 0
+        self._pace = pace
+        self._roster = roster
+        self._restored_term = restored_term
+        self._learners: dict[str, LearnerAccount] = {}
+
+    def of(self, learner_id: str) -> LearnerAccount:
+        """Returns the account of a learner in the roster."""
+        return self._learners[learner_id]
+
+    def items(self) -> ItemsView[str, LearnerAccount]:
+        """Returns each learner's id and account."""
+        return self._learners.items()
+
+    @property
+    def num_merged(self) -> int:
+        """Tokens merged from all learners; each counts once per fragment."""
+        return _countable(sum(x.merged for x in self._learners.values()))
+
+    def on_joined(self, event: LearnerJoined, rules: Rules) -> None:
+        """Takes a new incarnation. The next rounds settle what an earlier one left pending."""
+        own = self._learners.setdefault(event.learner_id, LearnerAccount())
+        # The steps that a restore has undone are no longer part of the run.
+        is_rejoin = event.previous is not None and event.previous.term >= self._restored_term
+        own.continues = is_rejoin and (own.has_reported or own.continues)
+        own.has_reported = False
+        if not (event.claims and rules.returns_discarded_data):
+            own.coverage = Coverage()
+            own.covered_since = event.incarnation
+
+    def on_reported(self, event: StepReported) -> None:
+        """Counts the steps of a report that the roster has accepted."""
+        own = self._learners[event.learner_id]
+        num_tokens = event.num_tokens
+        if not own.has_reported:
+            own.has_reported = True
+            if own.continues and event.local_step >= own.local_step:
+                # Reports were lost with a stream or a leader, or one of them is sent again.
+                num_tokens = num_tokens * (event.local_step - own.local_step) // event.num_steps
+            if own.covered_since == event.incarnation:
+                own.coverage.settled_step = max(event.local_step - event.num_steps, 0)
+        own.local_step = event.local_step
+        own.trained = _countable(own.trained + num_tokens)
+        self.num_trained = _countable(self.num_trained + num_tokens)
+
+    def on_commit(self, round_: Round, rules: Rules) -> None:
+        """Settles every learner's work on the fragment of a round whose record is due."""
+        pushes = round_.accepted
+        usual_steps = statistics.median_high([x.num_steps for x in pushes.values()] or [1])
+        has_leases = self._pace.settings.data_mode == "leases"
+        for learner_id, own in self._learners.items():
+            if (push := pushes.get(learner_id)) is not None:
+                self._credit(own, push, round_.fragment, usual_steps)
+            else:
+                own.settle(round_.fragment)
+            if has_leases:
+                self._cover(learner_id, round_, rules)
+
+    def _credit(
+        self, own: LearnerAccount, push: ContributionRecord, fragment: int, usual_steps: int
+    ) -> None:
+        """Books a push, and the gap before it. ``usual_steps`` is the round's median length."""
+        settings = self._pace.settings
+        # An error in this estimate does not add up: the fragment's next round settles the rest.
+        num_later = max(own.local_step - push.local_step, 0) * push.num_tokens // push.num_steps
+        num_lost = max(own.settle(fragment, num_later) - push.num_tokens, 0)
+        # The ordinary delay is in steps of the median learner, or in its own if those are longer.
+        num_ordinary = settings.overlap * push.num_tokens // min(push.num_steps, usual_steps)
+        own.merged = _countable(own.merged + push.num_tokens)
+        own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
+        # An outage or a slow link lengthens all pushes alike, and so leaves this figure as it is.
+        per_sync = settings.sync_interval * push.num_tokens / usual_steps
+        own.num_averaged = min(own.num_averaged + 1, _AVERAGED_SYNCS * self._pace.num_fragments)
+        own.tokens_per_sync += (per_sync - own.tokens_per_sync) / own.num_averaged
+
+    def _cover(self, learner_id: str, round_: Round, rules: Rules) -> None:
+        own = self._learners[learner_id]
+        push = round_.accepted.get(learner_id)
+        if push is not None:
+            if own.covered_since is None or push.incarnation >= own.covered_since:
+                start = push.local_step - push.num_steps if rules.returns_discarded_data else 0
+                own.coverage.on_merged(round_.fragment, start, push.local_step)
+        elif own.has_reported and rules.returns_discarded_data:
+            learner = self._roster.find(learner_id)
+            assert learner is not None, "the roster forgets no learner"
+            own.coverage.on_missed(
+                round_.fragment, round_.global_step, own.local_step, learner.known_global_steps
+            )
+
+    def restore(
+        self,
+        learner_id: str,
+        record: AccountRecord | None,
+        *,
+        trained: int,
+        merged: int,
+        local_step: int,
+        global_step: int,
+    ) -> None:
+        """Restores a learner's account from the record of the round ``global_step``."""
+        num_fragments = self._pace.num_fragments
+        record = record or self._estimate(trained, merged, local_step)
+        own = self._learners[learner_id] = LearnerAccount(
+            trained=trained,
+            merged=merged,
+            overwritten=record.overwritten,
+            tokens_per_sync=record.tokens_per_sync,
+            num_averaged=_AVERAGED_SYNCS * num_fragments if record.tokens_per_sync else 0,
+            local_step=local_step,
+            continues=trained > 0,
+            coverage=Coverage(record.reached_step),
+        )
+        self.num_trained = _countable(self.num_trained + trained)
+        # A record gives only the sum of the pending work. A fragment's part grows with its age.
+        num_left = max(num_fragments * trained - merged - record.overwritten - record.discarded, 0)
+        for age in reversed(range(num_fragments)):
+            num_pending = min(2 * num_left // (age + 2), trained)
+            own.settle((global_step - age) % num_fragments, num_pending)
+            num_left -= num_pending
+
+    def _estimate(self, trained: int, merged: int, local_step: int) -> AccountRecord:
+        """Completes a record of release 0.4.0 or earlier, assuming half a sync of pending work."""
+        settings = self._pace.settings
+        per_sync = settings.sync_interval * trained // max(local_step, 1)
+        num_settled = self._pace.num_fragments * max(trained - per_sync // 2, 0)
+        num_lost = _countable(num_settled - merged)
+        overwritten = min(num_lost, num_settled * settings.overlap // settings.sync_interval)
+        return AccountRecord(
+            overwritten=overwritten,
+            discarded=num_lost - overwritten,
+            tokens_per_sync=per_sync if merged else 0,
+            reached_step=local_step,
+        )
+
+
+def _countable(num_tokens: int) -> int:
+    """Clamps a count, so that absurd reports cannot overflow a record."""
+    return num_tokens if 0 <= num_tokens <= MAX_COUNT else max(min(num_tokens, MAX_COUNT), 0)

@@ -1,0 +1,84 @@
+"""The local steps of one process that have reached at least one fragment."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Final
+
+_MAX_SPANS: Final = 4096
+
+
+class Coverage:
+    """The union of a process's committed pushes. Data leases settle its steps in order.
+
+    A span ``(start, stop)`` holds the steps after ``start``, up to and including ``stop``. The
+    pushes of a healthy learner overlap, so it has a single span.
+
+    Attributes:
+        settled_step: the steps up to this one are settled.
+    """
+
+    def __init__(self, settled_step: int = 0) -> None:
+        self.settled_step = settled_step
+        self._spans: list[tuple[int, int]] = []
+        self._closed: dict[int, int] = {}
+        """By fragment, the step up to which no further work can reach it."""
+        self._missed: dict[int, tuple[int, int]] = {}
+        """By fragment, the global and the local step of a round that went without the process."""
+
+    def on_merged(self, fragment: int, start: int, stop: int) -> None:
+        """Records the span of a committed push."""
+        self._close(fragment, stop)
+        spans = self._spans
+        first = bisect_left(spans, start, key=itemgetter(1))
+        last = bisect_right(spans, stop, key=itemgetter(0))
+        if first < last:
+            start = min(start, spans[first][0])
+            stop = max(stop, spans[last - 1][1])
+        spans[first:last] = [(start, stop)]
+        del spans[:-_MAX_SPANS]  # The samples of a forgotten span are only trained again.
+
+    def on_missed(
+        self, fragment: int, global_step: int, local_step: int, applied: Sequence[int]
+    ) -> None:
+        """Records a round that is committed without the process.
+
+        Its work is gone only once it has applied that round's update. Until then, a push on the
+        older base can still deliver it.
+
+        Args:
+            fragment: the round's fragment.
+            global_step: the round.
+            local_step: the last step that the process has reported.
+            applied: global step of the version that it has applied, by fragment.
+        """
+        if fragment in self._missed and fragment < len(applied):
+            earlier_round, step_then = self._missed[fragment]
+            if applied[fragment] >= earlier_round:
+                self._close(fragment, step_then)
+        self._missed.setdefault(fragment, (global_step, local_step))
+
+    def _close(self, fragment: int, step: int) -> None:
+        self._closed[fragment] = max(self._closed.get(fragment, 0), step)
+        self._missed.pop(fragment, None)
+
+    def closed_step(self, num_fragments: int) -> int:
+        """Returns the step up to which no further work can reach any fragment."""
+        return min(self._closed.values()) if len(self._closed) == num_fragments else 0
+
+    @property
+    def reached_step(self) -> int:
+        """The step up to which every unsettled step has reached a fragment."""
+        for start, stop in self._spans:
+            if stop > self.settled_step:
+                return stop if start <= self.settled_step else self.settled_step
+        return self.settled_step
+
+    def settle(self, step: int) -> bool:
+        """Settles the steps up to a closed one. Returns whether each of them reached a fragment."""
+        has_reached = step <= self.reached_step
+        self.settled_step = max(self.settled_step, step)
+        del self._spans[: bisect_right(self._spans, step, key=itemgetter(1))]
+        return has_reached
