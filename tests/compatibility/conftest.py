@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import platform
+from collections.abc import Callable
 
 import pytest
 import torch
 
-from tests.compatibility.versions import RELEASES, TODAY, Source, extract_released, readings_of
-
-_OLDEST, *_LATER = RELEASES
+from tests.compatibility.versions import (
+    NEWEST,
+    RELEASES,
+    TODAY,
+    Source,
+    extract_released,
+    in_ci,
+    readings_of,
+)
+from tests.support.programs import report_missing
 
 
 @pytest.fixture(scope="module", params=RELEASES)
@@ -28,14 +37,23 @@ def same_kernels(readings) -> None:
         pytest.skip(f"the tapes replay bit for bit only with {readings['platform']}")
 
 
-@pytest.fixture(
-    scope="module", params=[_OLDEST, *(pytest.param(x, marks=pytest.mark.release) for x in _LATER)]
-)
-def sources(request, tmp_path_factory) -> dict[str, Source]:
-    """The two sources of a mixed fleet. By default, CI mixes in only the oldest release."""
-    commit = RELEASES[request.param]
-    try:
-        released = extract_released(request.param, tmp_path_factory.mktemp(commit))
-    except FileNotFoundError as error:
-        pytest.skip(f"needs commit {commit} in the git history (git fetch --unshallow): {error}")
-    return {"released": released, "today": TODAY}
+@pytest.fixture(scope="session")
+def source_of(tmp_path_factory) -> Callable[[str], Source]:
+    """Extracts each release once, so that Python compiles it once."""
+
+    @functools.cache
+    def extract(release: str) -> Source:
+        commit = RELEASES[release]
+        try:
+            return extract_released(release, tmp_path_factory.mktemp(commit))
+        except FileNotFoundError as error:
+            message = f"commit {commit} is missing ({error}); run git fetch --unshallow"
+        return report_missing("history", message)
+
+    return extract
+
+
+@pytest.fixture(params=in_ci(NEWEST))
+def sources(request, source_of) -> dict[str, Source]:
+    """The two sources of a mixed fleet. By default, CI mixes in only the newest release."""
+    return {"released": source_of(request.param), "today": TODAY}

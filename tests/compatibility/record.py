@@ -2,10 +2,10 @@
 
     .venv-integrations/bin/python -m tests.compatibility.record RELEASE [PART...]
 
-The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, and from 0.3.0 on
-``sharded-snapshot``, ``index`` and ``islands``. Run it only to record more than is recorded
-already. It extracts the release's commit from the git history and calls itself again with that
-source first on the path.
+The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
+``sharded-snapshot``, ``index`` and ``islands``, and from 0.4.0 on ``tapes``, ``slow-link``,
+``branch`` and ``states``. Run it only to record more than is recorded already. It extracts the
+release's commit from the git history and calls itself again with that source first on the path.
 """
 
 from __future__ import annotations
@@ -29,15 +29,17 @@ import yaml
 import learner_client
 from learner_client.integrations.dcp import save_checkpoint
 from tests.compatibility import charts, stored, surface
-from tests.compatibility.versions import ROOT, Source, extract_released, recorded
+from tests.compatibility.versions import ROOT, Source, extract_released, pack, recorded
 
 PUBLIC = {
     "learner_client": " ".join(learner_client.__all__),
     "learner_client.cli": "main",
+    "learner_client.integrations.callback": "LearnerCallback",
     "learner_client.integrations.dcp": "save_checkpoint load_checkpoint",
     "learner_client.integrations.huggingface": "DilocoCallback",
     "learner_client.integrations.lightning": "DilocoCallback",
     "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
+    "learner_client.integrations.schedule": "span_of",
     "learner_client.integrations.trackers": "Figures Trackers",
     "learner_client.train.export": "load_model LoadedModel",
     "learner_client.train.python_docs": "python_docs",
@@ -54,9 +56,10 @@ PUBLIC = {
     "diloco_fleet.simulation.__main__": "",
     "decoupled_diloco.errors": "DilocoError UsageError Reason reason_of",
     "decoupled_diloco.health": "main",
+    "decoupled_diloco.outer": "FragmentState Moments OuterOptimizer OuterSettings Push",
     "decoupled_diloco.settings": "RunSettings",
 }
-"""What the package exports, the manual names or the examples import."""
+"""The names that the newest release exports, its manual gives or its examples import."""
 
 _PACKAGES = ("learner_client", "synchronizer_server", "diloco_fleet", "decoupled_diloco")
 _SETTINGS = """\
@@ -78,6 +81,22 @@ pace = 0.1
 tape = "full"
 evaluate_every = 1000
 {fleet}
+"""
+_LEASES = 'data_mode = "leases"\ndata_lease_length = 8'
+_SLOW_LINK = """\
+about = "A push of learner-2 takes several inner steps."
+duration_s = 14
+[steady]
+crashes = 0
+[[faults]]
+fault = "bandwidth"
+who = "learner-2"
+mbit_per_s = 0.2
+at_s = [1]
+duration_s = 10
+recovery_s = 30
+[fleet]
+learners = 3
 """
 
 
@@ -195,6 +214,53 @@ def record_islands(_source: Source, target: Path) -> None:
     record(target / "checkpoint-2")
 
 
+def record_states(_source: Source, target: Path) -> None:
+    """Checkpoints with the records of loaders, and with each rank's own optimizer state."""
+    from tests.compatibility.record_states import record
+
+    record(target / "states.tar.xz")
+
+
+def record_tapes(source: Source, target: Path) -> None:
+    """Real runs on leased data, of learners with three speeds and of two sites with relays."""
+    shutil.copy(ROOT / "LICENSE", ".")
+    Path("leases.toml").write_text(_SETTINGS.format(run=_LEASES, fleet=""))
+    runs = {
+        "unequal": "--learners 3 --global-steps 60 --slow-learner 1:0.6 --slow-learner 2:0.2",
+        "relayed": "--learners 4 --global-steps 32 --slow-learner 3:0.5 --sites 2 --pace 0.2",
+    }
+    for name, flags in runs.items():
+        where = ("--run-dir", name, "--config", "leases.toml")
+        source.run("diloco_fleet.cli", "run", *where, *flags.split(), folder=Path())
+        _pack_tape(source, Path(name), target / f"{name}.tar.xz")
+
+
+def record_slow_link(source: Source, target: Path) -> None:
+    """A real run in which the link of one learner is congested for a while."""
+    shutil.copy(ROOT / "LICENSE", ".")
+    settings = _SETTINGS.format(run=_LEASES, fleet="").replace("num_learners = 2\n", "")
+    Path("slow.toml").write_text(_SLOW_LINK + re.sub(r"(?m)^\[", "[fleet.", settings))
+    source.run("diloco_fleet.cli", "chaos", "run", "slow.toml", "--out", "chaos", folder=Path())
+    [store] = Path("chaos").rglob("store")
+    _pack_tape(source, store.parent, target / "slow-link.tar.xz")
+
+
+def _pack_tape(source: Source, run: Path, archive: Path) -> None:
+    _write(run / "readings.json", {"replay": stored.replay_hash(source, run)})
+    pack(run, archive, "readings.json config.toml data store/tape")
+
+
+def record_branch(source: Source, target: Path) -> None:
+    """A real branch from the snapshot of the finished run, which must be recorded already."""
+    shutil.copy(ROOT / "LICENSE", ".")
+    shutil.copytree(target / "finished", "parent")
+    run = Path("branch")
+    flags = ("--branch-from", "parent", "--data", "LICENSE", "--learners", 1, "--global-steps", 16)
+    source.run("diloco_fleet.cli", "run", "--run-dir", run, "--name", run, *flags, folder=Path())
+    _write(run / "readings.json", stored.read_export(run))
+    pack(run, target / "branch.tar.xz", "readings.json config.toml data store snapshots")
+
+
 def record_chart(source: Source, target: Path) -> None:
     """The chart's defaults and schema, and what it renders for the manual's values. Needs helm."""
     chart, folder = source.root / "k8s/chart", target / "chart"
@@ -288,6 +354,10 @@ _PARTS = {
     "index": record_index,
     "islands": record_islands,
     "chart": record_chart,
+    "tapes": record_tapes,
+    "slow-link": record_slow_link,
+    "branch": record_branch,
+    "states": record_states,
 }
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import tempfile
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from learner_client import Island, RunSettings
 from tests.compatibility.stored import digests
+from tests.compatibility.versions import pack
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_cases import restart
 from tests.support.learner.island_ranks import Job
@@ -53,4 +53,4 @@ def record(target: Path) -> None:
             job.run(continue_island, str(files / "state.safetensors"), 3)
             readings["state"] = job.run(continue_island, str(files / "state.safetensors"), 0)
         (files / "readings.json").write_text(json.dumps(readings))
-        shutil.make_archive(str(target / "files"), "xztar", files, owner="root", group="root")
+        pack(files, target / "files.tar.xz")

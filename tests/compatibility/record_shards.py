@@ -19,6 +19,7 @@ from unittest import mock
 import numpy as np
 
 from tests.compatibility.record_logs import vector_digests
+from tests.compatibility.versions import anonymous
 from tests.support.synchronizer import shard_kit
 
 SHARDED = Path(__file__).with_name("format-3")
@@ -67,12 +68,8 @@ def record_store(target: Path, record=_record, name: str = "store") -> None:
         with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
             for path in sorted(Path(folder).rglob("*.*")):
                 if path.is_file() and "tape" not in path.parts:
-                    archive.add(path, path.relative_to(folder), filter=_anonymous)
+                    archive.add(path, path.relative_to(folder), filter=anonymous)
     (target / "readings.json").write_text(json.dumps(readings, indent=1) + "\n")
-
-
-def _anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
 
 
 if __name__ == "__main__":

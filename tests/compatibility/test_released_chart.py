@@ -17,6 +17,16 @@ READINGS = {
 }
 
 
+@pytest.fixture(scope="module")
+def reusing(tmp_path_factory):
+    """Today's chart with the defaults of each release, as under `helm upgrade --reuse-values`."""
+    charts = {}
+    for release in READINGS:
+        charts[release] = shutil.copytree(CHART, tmp_path_factory.mktemp(release) / "chart")
+        shutil.copy(recorded(release) / "chart/values.yaml", charts[release])
+    return charts
+
+
 @pytest.mark.parametrize("release", READINGS)
 def test_values_and_their_choices_exist(release):
     assert ".tls.mode = secrets" in READINGS[release]["schema"]
@@ -28,20 +38,16 @@ def test_values_and_their_choices_exist(release):
 @pytest.mark.parametrize(
     ("release", "case"), [(x, y) for x in READINGS for y in READINGS[x]["cases"]]
 )
-def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, tmp_path):
-    """`helm upgrade --reuse-values` replaces the new chart's defaults with the old chart's."""
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    if reuses_values:
-        shutil.copy(recorded(release) / "chart/values.yaml", chart)
+def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, reusing):
+    chart = reusing[release] if reuses_values else CHART
     today = lasting_fields(chart, case["values"])
     assert {name: today.get(name) for name in case["lasting"]} == case["lasting"]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("release", READINGS)
-def test_values_that_the_release_lacks_get_todays_defaults(release, tmp_path):
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(recorded(release) / "chart/values.yaml", chart)
+def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
+    chart = reusing[release]
     values = json.dumps({"image": IMAGE, "command": "python train.py"})
     # Each rendering draws new secrets.
     reused, fresh = (

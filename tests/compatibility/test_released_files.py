@@ -17,9 +17,12 @@ from learner_client.integrations.dcp import load_checkpoint
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
+    NEWEST,
+    OLDEST,
     PATIENCE_S,
     RELEASES,
     TODAY,
+    in_ci,
     readings_of,
     recorded,
     releases_from,
@@ -64,6 +67,7 @@ def test_http_routes_answer_and_status_keeps_its_keys(release, served):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST))
 def test_snapshot_restores_the_same_model(release, readings, tmp_path):
     run = copy_of(release, "finished", tmp_path)
     stored.restore_snapshot(TODAY, run)
@@ -125,16 +129,9 @@ def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_pat
 @pytest.mark.parametrize(
     ("release", "start"),
     [
-        pytest.param("0.1.0", (), id="0.1.0-store", marks=pytest.mark.release),
-        pytest.param("0.1.0", ("--snapshot", "latest"), id="0.1.0-snapshot"),
-        pytest.param("0.2.0", (), id="0.2.0-store", marks=pytest.mark.release),
-        pytest.param(
-            "0.2.0", ("--snapshot", "latest"), id="0.2.0-snapshot", marks=pytest.mark.release
-        ),
-        pytest.param("0.3.0", (), id="0.3.0-store"),
-        pytest.param(
-            "0.3.0", ("--snapshot", "latest"), id="0.3.0-snapshot", marks=pytest.mark.release
-        ),
+        pytest.param(release, start, marks=() if release == chosen else pytest.mark.release)
+        for start, chosen in {(): NEWEST, ("--snapshot", "latest"): OLDEST}.items()
+        for release in RELEASES
     ],
 )
 def test_run_resumes_with_all_of_its_state(release, readings, start, tmp_path):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility import stored
-from tests.compatibility.versions import ROOT, TODAY, Source
+from tests.compatibility.versions import OLDEST, ROOT, TODAY, Source, in_ci
 
 pytestmark = pytest.mark.integration
 
@@ -53,6 +53,7 @@ def prepare(source: Source, folder: Path, settings: str = SETTINGS) -> Path:
         *(pytest.param(x, x, marks=pytest.mark.release) for x in VERSIONS),
     ],
 )
+@pytest.mark.parametrize("sources", in_ci(OLDEST), indirect=True)
 def test_own_script_trains_one_model_under_both_versions(sources, synchronizer, seeder, tmp_path):
     run = prepare(sources[synchronizer], tmp_path)
     with contextlib.ExitStack() as stack:
@@ -103,6 +104,7 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
     ],
     ids=[*VERSIONS, "auto with decay"],
 )
+@pytest.mark.parametrize("sources", in_ci(OLDEST), indirect=True)
 def test_shipped_trainers_of_both_versions_train_one_model(
     sources, synchronizer, settings, tmp_path
 ):

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import tarfile
 
 import pytest
 
 from tests.compatibility import record_checkpoints
 from tests.compatibility.record_checkpoints import ISLANDS, continue_island, restart
-from tests.compatibility.versions import recorded, releases_from
+from tests.compatibility.versions import recorded, unpack
 from tests.support.learner.island_ranks import Job
 
 
-@pytest.fixture(params=releases_from("0.3.0"))
+@pytest.fixture(params=["0.3.0"])
 def readings(request, tmp_path):
     """Unpacks the files into ``tmp_path``. An island has a reading for each rank."""
-    with tarfile.open(recorded(request.param) / "checkpoint-2/files.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    return json.loads((tmp_path / "readings.json").read_text())
+    return unpack(recorded(request.param) / "checkpoint-2/files.tar.xz", tmp_path)
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""A release's learner, which knows no sites, trains beside learners that use a relay."""
+"""A learner of release 0.3.0, which knows no sites, trains beside learners that use a relay."""
 
 from __future__ import annotations
 

@@ -20,12 +20,11 @@ from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
 from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import RELEASES, TODAY
+from tests.compatibility.versions import TODAY
 from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.integration
 
-*EARLIER, NEWEST = RELEASES
 LEARNERS = {"learner-0", "learner-1"}
 NUM_ROUNDS = 8
 """Two full syncs, within which every fragment is logged and checkpointed."""
@@ -107,11 +106,6 @@ class MixedFleet:
         return "".join(process.log.read_text() for process in exited)
 
 
-@pytest.mark.parametrize(
-    "sources",
-    [*(pytest.param(x, marks=pytest.mark.release) for x in EARLIER), NEWEST],
-    indirect=True,
-)
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]
     settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")

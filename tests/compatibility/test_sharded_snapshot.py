@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.node.restore import restore_store
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SNAPSHOT, export_digest, states_of
-from tests.compatibility.versions import extract_released, recorded, releases_from
+from tests.compatibility.versions import recorded, releases_from
 from tests.support.synchronizer.shard_kit import running, scripted, settings_for
 
 pytestmark = pytest.mark.asyncio
@@ -50,11 +50,8 @@ def restore_with(source, store):
 
 
 @pytest.mark.integration
-async def test_release_refuses_the_snapshot_and_discards_no_round(tmp_path, tmp_path_factory):
-    try:
-        released = extract_released("0.2.0", tmp_path_factory.mktemp("released"))
-    except FileNotFoundError as error:
-        pytest.skip(f"needs the git history (git fetch --unshallow): {error}")
+async def test_release_refuses_the_snapshot_and_discards_no_round(tmp_path, source_of):
+    released = source_of("0.2.0")
     async with scripted(tmp_path, 2) as fleet:
         await fleet.snapshot()
         await fleet.round()

@@ -7,15 +7,19 @@ import json
 import os
 import subprocess
 import sys
+import tarfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
-RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66", "0.3.0": "7cc3edb"}
+RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66", "0.3.0": "7cc3edb", "0.4.0": "a54f390"}
 """The commit of each release."""
+OLDEST, *_, NEWEST = RELEASES
 PATIENCE_S = 280.0
 
 
@@ -23,6 +27,14 @@ def releases_from(first: str) -> list[str]:
     """A release and all later ones."""
     names = list(RELEASES)
     return names[names.index(first) :]
+
+
+def in_ci(*chosen: str, first: str = OLDEST) -> list:
+    """Parameters for the releases from ``first`` on. Those not chosen run in the release tier."""
+    return [
+        pytest.param(x, marks=() if x in chosen else pytest.mark.release)
+        for x in releases_from(first)
+    ]
 
 
 def recorded(release: str) -> Path:
@@ -38,6 +50,25 @@ def readings_of(release: str) -> dict:
 def surface_of(release: str) -> dict:
     """The names that were public in a release."""
     return json.loads((recorded(release) / "surface.json").read_text())
+
+
+def pack(folder: Path, archive: Path, patterns: str = "*") -> None:
+    """Writes the paths of a folder that match any of some patterns into a ``.tar.xz``."""
+    with tarfile.open(archive, "w:xz") as tar:
+        for path in sorted(x for pattern in patterns.split() for x in folder.glob(pattern)):
+            tar.add(path, path.relative_to(folder), filter=anonymous)
+
+
+def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    """An archive's member without its time and owner."""
+    return member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False)
+
+
+def unpack(archive: Path, folder: Path) -> dict:
+    """Extracts an archive; returns its readings, the values that the writer read from its files."""
+    with tarfile.open(archive) as tar:
+        tar.extractall(folder, filter="data")
+    return json.loads((folder / "readings.json").read_text())
 
 
 @dataclass(frozen=True)
