@@ -8,8 +8,8 @@
 # --short runs only the tests marked `integration`: the fleet starts, trains and survives a failover.
 # --build-only runs no tests. It fills the engine's build cache for a later run.
 #
-# Starts a container engine where none answers (container-engine.sh), and ends that one again. Only where
-# none can be started are the tests skipped, which the last line says.
+# Starts a container engine where none answers (container-engine.sh), and ends that one again. If none
+# can be started, the tests are skipped, which the last line says. In CI they fail, unless CI_LACKS names docker.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -68,7 +68,10 @@ answered=yes
 docker info >/dev/null 2>&1 || answered=no
 engine=0
 scripts/container-engine.sh up "${extra_images[@]}" || engine=$?
-if [[ $engine == 69 ]]; then
+if [[ $engine == 69 && ${CI:-} == true && " ${CI_LACKS:-} " != *" docker "* ]]; then
+    echo "error: CI needs a container engine. If this machine cannot have one, add docker to CI_LACKS." >&2
+    exit 69
+elif [[ $engine == 69 ]]; then
     echo "container tests: SKIPPED, no container engine can be started here (see above)"
     exit 0
 elif [[ $engine != 0 ]]; then

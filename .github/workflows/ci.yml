@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, test-integrations, test-fleets, test-containers]
+        stage: [lint, test, test-chart, test-integrations, test-fleets, test-containers]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -31,8 +31,11 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2 # for the pinned versions of Helm
+        with:
+          init-shell: none
       # Tests of network namespaces and full disks need root.
-      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" CI=true .ci/run ${{ matrix.stage }}
+      - run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run ${{ matrix.stage }}
 
   docs:
     runs-on: ubuntu-24.04

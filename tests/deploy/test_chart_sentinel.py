@@ -17,17 +17,11 @@ from diloco_fleet.local.plan import free_ports
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
 from tests.support.deploy.chart import render
 from tests.support.deploy.manifests import ROOT, environment, find
+from tests.support.programs import require_system_redis
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.tls_files import Authority
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.redis,
-    pytest.mark.skipif(
-        shutil.which("redis-server", path=os.defpath) is None,
-        reason="needs a Redis of the system, which speaks TLS",
-    ),
-]
+pytestmark = [pytest.mark.integration, pytest.mark.redis]
 
 
 PASSWORD = "se/cr+et#@="
@@ -37,6 +31,7 @@ class Pods:
     """The three pods. Pod N has the address 127.0.0.(N + 1) in place of the name ``redis-N``."""
 
     def __init__(self, resources, folder, certificates):
+        require_system_redis()
         spec = find(resources, "StatefulSet", "redis")["spec"]["template"]["spec"]
         self._containers, self._folder, self._running = spec["containers"], folder, {}
         self._places = dict(zip(("26379", "6379"), map(str, free_ports(0, 0)), strict=True))

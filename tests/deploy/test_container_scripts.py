@@ -43,12 +43,15 @@ class Machine:
         path.chmod(0o755)
         return path
 
-    def run(self, script: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, script: Path, *arguments: str, **variables: str
+    ) -> subprocess.CompletedProcess[str]:
         environ = {
             **os.environ,
             "PATH": f"{self.folder / 'bin'}:{os.environ['PATH']}",
             "PYTHON": str(self.folder / "bin/python"),
             "CONTAINER_ENGINE_STATE": str(self.folder / "state"),
+            **variables,
         }
         return subprocess.run(
             [script, *arguments],
@@ -65,11 +68,19 @@ class Machine:
         return self.asked_file.read_text().splitlines()
 
 
+def test_ci_fails_if_no_engine_can_be_started(tmp_path: Path) -> None:
+    machine = Machine(tmp_path, NO_ENGINE)
+    done = machine.run(script_alone(machine, engine="exit 69"), CI="true", CI_LACKS="helm")
+    assert done.returncode == 69
+    assert mentions(done.stderr, "docker", "CI_LACKS")
+
+
+@pytest.mark.parametrize("variables", [{"CI": ""}, {"CI": "true", "CI_LACKS": "helm docker"}])
 def test_the_tests_report_a_skip_if_no_engine_can_be_started(
-    tmp_path: Path,
+    tmp_path: Path, variables: dict[str, str]
 ) -> None:
     machine = Machine(tmp_path, NO_ENGINE)
-    done = machine.run(SCRIPTS / "container-tests.sh")
+    done = machine.run(SCRIPTS / "container-tests.sh", **variables)
     assert done.returncode == 0, done.stderr
     assert mentions(done.stdout.splitlines()[-1], "SKIPPED")
     why = done.stderr.splitlines()[-1].removeprefix("container-engine: no container engine: ")

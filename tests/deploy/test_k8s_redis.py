@@ -16,6 +16,7 @@ import pytest
 from diloco_fleet.chaos.kubernetes.pods import _redis_options
 from synchronizer_server.membership import RedisClient, RedisFiles, RedisLease
 from tests.support.deploy.manifests import ROOT, Resource, build, environment, find
+from tests.support.programs import require_system_redis
 from tests.support.synchronizer.lease_stores import RedisBackend, claim_of, take
 from tests.support.synchronizer.redis_server import free_port
 from tests.support.tls_files import Authority
@@ -24,7 +25,6 @@ pytestmark = pytest.mark.integration
 
 
 PASSWORD = "secret"
-SYSTEM_REDIS = shutil.which("redis-server", path=os.defpath)
 
 
 def container(name: str, folder: str = "overlays/hub") -> Resource:
@@ -86,12 +86,12 @@ def test_synchronizers_are_the_user_that_they_are_in_compose() -> None:
         assert url.startswith("rediss://synchronizer:")
 
 
-@pytest.mark.skipif(SYSTEM_REDIS is None, reason="needs a Redis of the system, which speaks TLS")
 @pytest.mark.redis
 @pytest.mark.asyncio
 async def test_the_lease_outlives_a_kill_and_its_password_opens_nothing_else(
     tmp_path: Path,
 ) -> None:
+    require_system_redis()
     authority = Authority(tmp_path)
     own = authority.server()
     shutil.copy(authority.ca, own.cert.parent)

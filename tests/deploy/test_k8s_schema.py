@@ -6,15 +6,12 @@ import functools
 import json
 import warnings
 
+import kubernetes_validate
 import pytest
 
 from tests.support.deploy.manifests import FOLDERS, build, name_of
 
 pytestmark = pytest.mark.integration
-
-kubernetes_validate = pytest.importorskip(
-    "kubernetes_validate", reason="kubernetes-validate, which has the schemas, is not installed"
-)
 
 
 @functools.cache

@@ -1,8 +1,9 @@
-"""`.ci/run` runs the stages that it is given, and the GitHub workflow gives it all of them."""
+"""`.ci/run` runs the stages that it is given, and the GitHub workflows give it all of them."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -10,9 +11,17 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.programs import MissingProgram, require
+
 ROOT = Path(__file__).parents[2]
 WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 STAGES = WORKFLOW["jobs"]["stage"]["strategy"]["matrix"]["stage"]
+LIBRARIES = ".venv-integrations/.installed"
+FAKE_CONDA = """
+case "$*" in *helm*) [ helm != "$FAILING" ] || exit 1 ;; *) exit ;; esac
+until [ "$1" = --prefix ]; do shift; done
+mkdir -p "$2/bin" && cp scripts/helm "$2/bin"
+"""
 
 
 @pytest.fixture
@@ -23,7 +32,7 @@ def run_ci(tmp_path):
         "container-tests.sh": '[ images != "$FAILING" ]',
         "setup.sh": "echo true",
         "apt-get": "",
-        "micromamba": "",
+        "micromamba": FAKE_CONDA,
         "dpkg": "",
         "helm": "",
     }
@@ -35,10 +44,14 @@ def run_ci(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / "made").touch()
 
-    def run(*stages: str, failing: str = "") -> tuple[int, list[str]]:
-        variables = {"PATH": f"{folder}:{os.environ['PATH']}", "FAILING": failing}
+    def run(*stages: str, failing: str = "", lacks: str = "") -> tuple[int, list[str]]:
+        variables = {
+            "PATH": f"{folder}:{os.environ['PATH']}",
+            "FAILING": failing,
+            "CI_LACKS": lacks,
+        }
         code = subprocess.call(["bash", tmp_path / ".ci/run", *stages], env=os.environ | variables)
-        return code, sorted((tmp_path / "made").read_text().split())
+        return code, sorted(x for x in (tmp_path / "made").read_text().split() if x != LIBRARIES)
 
     return run
 
@@ -52,9 +65,57 @@ def test_a_stage_runs_alone(run_ci, stage):
     assert run_ci(stage) == (0, ["kernels", stage])
 
 
-@pytest.mark.parametrize("stage", ["kernels", *STAGES])
-def test_a_failed_stage_fails_the_run(run_ci, stage):
-    assert run_ci(failing=stage)[0] == 1
+@pytest.mark.parametrize("stage", STAGES)
+def test_a_failed_stage_fails_the_run_after_the_others_have_run(run_ci, stage, capfd):
+    assert run_ci(failing=stage) == (1, sorted(["kernels", *STAGES]))
+    summary = capfd.readouterr().out.partition("summary")[2]
+    assert re.findall(r"(\S+) +FAILED", summary) == [stage]
+
+
+def test_no_stage_runs_without_an_environment(run_ci):
+    assert run_ci(failing="kernels") == (1, ["kernels"])
+
+
+@pytest.mark.parametrize("stage", ["test-chart", "test-fleets"])
+def test_a_program_that_cannot_be_installed_must_be_declared_lacking(run_ci, stage, capfd):
+    assert run_ci(stage, failing="helm", lacks="docker")[0] == 69
+    assert "add helm to CI_LACKS" in capfd.readouterr().err
+    assert run_ci(stage, failing="helm", lacks="docker helm")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("ci", "lacks", "outcome"),
+    [
+        ("", "", MissingProgram),
+        ("true", "", pytest.fail.Exception),
+        ("true", "docker helmfile", pytest.fail.Exception),
+        ("true", "docker helm", MissingProgram),
+    ],
+)
+def test_a_missing_program_fails_a_test_only_in_ci(monkeypatch, tmp_path, ci, lacks, outcome):
+    monkeypatch.setenv("CI", ci)
+    monkeypatch.setenv("CI_LACKS", lacks)
+    with pytest.raises((MissingProgram, pytest.fail.Exception), match="install it") as caught:
+        require("helm", "install it", path=str(tmp_path))
+    assert caught.type is outcome
+
+
+def test_the_chart_is_tested_with_both_pinned_versions_of_helm(run_ci, tmp_path):
+    assert run_ci()[0] == 0
+    assert "/helm-3." in (tmp_path / "test-chart.helm").read_text()
+    assert "/helm-4." in (tmp_path / "test-fleets.helm").read_text()
+
+
+@pytest.mark.parametrize(("failing", "code"), [("", 0), ("storm", 1)])
+def test_a_part_of_the_release_tier_runs_alone(run_ci, failing, code):
+    assert run_ci("--release", "storm", failing=failing) == (code, ["kernels", "storm"])
+
+
+def test_the_scheduled_workflow_has_every_part_of_the_release_tier():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release-tier.yml").read_text())["jobs"]
+    hosted = jobs.pop("part")["strategy"]["matrix"]["part"]
+    makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
+    assert {*hosted, *jobs} == set(re.search("RELEASE_PARTS := (.*)", makefile)[1].split())
 
 
 def test_only_the_fast_tests_run_without_an_installed_optional_program(run_ci, tmp_path):

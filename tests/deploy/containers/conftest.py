@@ -19,7 +19,7 @@ SETTINGS = {
 """Small steps at an even pace, so that two cores carry the fleet; the run has no end."""
 
 ORDER = (
-    *("images", "fleet", "metrics", "chaos", "end"),
+    *("variables", "images", "fleet", "metrics", "chaos", "end"),
     *("disks", "tls", "shards", "relay", "nodes", "branch", "own"),
 )
 """Order: images, basic operation, metrics, faults, permanent changes, then replacement fleets."""

@@ -5,20 +5,26 @@ from __future__ import annotations
 import functools
 import json
 import os
+import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 import yaml
 
-from tests.support.deploy.manifests import K8S, Resource
+from tests.support.deploy.manifests import K8S, Resource, of_kind
 from tests.support.programs import require
 
 CHART = K8S / "chart"
 IMAGE = "decoupled-diloco/learner:dev"
+_NOTES_AS_RESOURCE = """\
+kind: Notes
+text: {{ include (print .Template.BasePath "/NOTES.txt") . | toJson }}
+"""
 
 
 def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
-    """Runs helm without a cluster, or skips the test if it is missing."""
+    """Runs helm without a cluster, or ends the test if it is missing."""
     require("helm", "conda-forge has it as kubernetes-helm")
     return subprocess.run(
         ("helm", *map(str, arguments)),
@@ -51,8 +57,13 @@ def render(**values: object) -> list[Resource]:
 
 
 def install_notes(**values: object) -> str:
-    """The notes that Helm prints after an install. No cluster is contacted."""
-    given = json.dumps({"image": IMAGE, **values})
-    done = helm("install", "run", CHART, "--dry-run=client", "--values=-", given=given)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.partition("\nNOTES:\n")[2]
+    """The notes that Helm prints after an install.
+
+    ``helm template`` omits them, and Helm 3 needs a cluster even for the dry run of an install. A
+    copy of the chart therefore renders them as a resource.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        chart = shutil.copytree(CHART, Path(folder, "chart"))
+        (chart / "templates/notes.yaml").write_text(_NOTES_AS_RESOURCE)
+        [notes] = of_kind(render_text(json.dumps({"image": IMAGE, **values}), chart), "Notes")
+    return notes["text"]

@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from tests.support.programs import MissingProgram
+from tests.support.programs import report_missing
 
 ROOT = Path(__file__).resolve().parents[3]
 K8S = ROOT / "k8s"
@@ -33,7 +33,7 @@ Labels = Mapping[str, str]
 
 @functools.cache
 def builder() -> tuple[str, ...]:
-    """The command that builds a folder. Skips the test if there is none."""
+    """The command that builds a folder. Ends the test if there is none."""
     found = []
     for program, asked, command in (
         ("kubectl", ("version", "--client", "--output=json"), ("kubectl", "kustomize")),
@@ -49,7 +49,7 @@ def builder() -> tuple[str, ...]:
         found.append(f"{program} has kustomize {version or 'of no known version'}")
     needed = ".".join(map(str, NEEDED))
     why = "; ".join(found) or "no kubectl here"
-    raise MissingProgram(f"kustomize {needed} or later is missing: {why}")
+    return report_missing("kubectl", f"kustomize {needed} or later is missing: {why}")
 
 
 @functools.cache

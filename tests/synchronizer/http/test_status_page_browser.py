@@ -15,18 +15,12 @@ from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1.shard_pb2 import ShardInfo
 from synchronizer_server.http import facts
 from synchronizer_server.http.history import History, HistoryView
+from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
 from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
 
-pytestmark = [
-    pytest.mark.asyncio,
-    pytest.mark.integration,
-    pytest.mark.skipif(
-        find_chromium() is None,
-        reason=f"no browser: none of {', '.join(NAMES)} is on PATH (Debian: chromium)",
-    ),
-]
+pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 PICTURES = Path(os.environ.get("ARTIFACTS", Path(__file__).parents[3] / "artifacts"))
 """Where the pictures of the page go."""
@@ -36,6 +30,8 @@ HOSTILE = "<img/src=x/onerror=alert(1)>"
 
 @pytest_asyncio.fixture
 async def tab(tmp_path: Path) -> AsyncIterator[Tab]:
+    if find_chromium() is None:
+        report_missing("chromium", f"none of {', '.join(NAMES)} is on PATH; Debian has chromium")
     profile = tmp_path / "browser"
     profile.mkdir()
     async with browsing(profile) as made:
