@@ -56,6 +56,7 @@ help:
 	@echo 'make run          train a small language model with a fleet on this machine (diloco run)'
 	@echo 'make test         the fast tests; ARGS="PATH" or ARGS="-k NAME" runs tests of any tier'
 	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
+	@echo 'make test-chart   the tests of the Helm chart alone, with the helm on the PATH'
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
@@ -110,6 +111,12 @@ test-fleets: TIER := integration
 test-release-suite: TIER := release
 test test-fleets test-release-suite: $(STAMP)
 	@$(PYTEST_ENV) $(BIN)/python $(PYTEST) --tier=$(TIER) $(ARGS)
+
+# These are part of test-fleets. CI repeats them with another version of Helm.
+.PHONY: test-chart
+test-chart: $(STAMP)
+	@$(PYTEST_ENV) $(BIN)/python $(PYTEST) -m 'integration and not redis and not release' \
+		tests/deploy/test_chart*.py tests/compatibility/test_released_chart.py $(ARGS)
 
 # The second path checks the arguments of the callbacks, which .venv cannot import.
 .PHONY: test-integrations test-release-integrations

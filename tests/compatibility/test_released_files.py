@@ -50,12 +50,14 @@ def served(release, tmp_path_factory):
         yield url, stored.read_published(run, address)
 
 
+@pytest.mark.integration
 def test_store_publishes_the_same_model(served, readings):
     _, published = served
     assert published == readings["store"]
     assert published["weights"] == readings["export"]["weights"]
 
 
+@pytest.mark.integration
 def test_http_routes_answer_and_status_keeps_its_keys(release, served):
     url, _ = served
     opener = build_opener(ProxyHandler({}))
@@ -119,6 +121,7 @@ def test_replayed_tape_has_damped_rounds(release):
 
 
 @pytest.mark.usefixtures("same_kernels")
+@pytest.mark.integration
 @pytest.mark.parametrize("name", RUNS)
 def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_path):
     assert stored.replay_hash(TODAY, copy_of(release, name, tmp_path)) == readings["replay"][name]

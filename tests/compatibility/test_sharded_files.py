@@ -18,18 +18,25 @@ from tests.compatibility import stored
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SHARDED, states_of
 from tests.compatibility.test_released_files import output_of
-from tests.compatibility.versions import TODAY, recorded, releases_from
+from tests.compatibility.versions import (
+    NEWEST,
+    OLDEST,
+    TODAY,
+    in_ci,
+    recorded,
+    releases_from,
+    resharding_cases,
+)
 from tests.support.synchronizer.shard_kit import Model, running
 
 RELEASES = releases_from("0.2.0")
+FOLDERS = {"first": SHARDED} | {x: recorded(x) / "format-3" for x in RELEASES}
 
 
-@pytest.mark.parametrize(
-    "folder", [SHARDED, *(recorded(x) / "format-3" for x in RELEASES)], ids=["first", *RELEASES]
-)
-@pytest.mark.parametrize("num_shards", [2, 3])
+@pytest.mark.parametrize(("writer", "num_shards"), resharding_cases(FOLDERS))
 @pytest.mark.asyncio
-async def test_sharded_store_resumes_with_the_same_states(tmp_path, folder, num_shards):
+async def test_sharded_store_resumes_with_the_same_states(tmp_path, writer, num_shards):
+    folder = FOLDERS[writer]
     readings = json.loads((folder / "readings.json").read_text())
     with tarfile.open(folder / "store.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
@@ -40,6 +47,8 @@ async def test_sharded_store_resumes_with_the_same_states(tmp_path, folder, num_
 
 
 @pytest.mark.asyncio
+@pytest.mark.integration
+@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST))
 async def test_released_store_moves_into_shards_and_back_unchanged(release, tmp_path):
     path = shutil.copytree(recorded(release) / "finished/store", tmp_path / "store")
     run = RunSettings(**{**stored_settings(path), "run_id": "finished"})

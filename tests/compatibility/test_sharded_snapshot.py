@@ -13,7 +13,7 @@ from decoupled_diloco.errors import Reason
 from synchronizer_server.node.restore import restore_store
 from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SNAPSHOT, export_digest, states_of
-from tests.compatibility.versions import recorded, releases_from
+from tests.compatibility.versions import recorded, releases_from, resharding_cases
 from tests.support.synchronizer.shard_kit import running, scripted, settings_for
 
 pytestmark = pytest.mark.asyncio
@@ -22,9 +22,9 @@ FOLDERS = {"first": SNAPSHOT} | {x: recorded(x) / "format-4" for x in releases_f
 RUN_ID = settings_for().run_id
 
 
-@pytest.mark.parametrize("num_shards", [2, 3])
-@pytest.mark.parametrize("folder", FOLDERS.values(), ids=FOLDERS)
-async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, folder, num_shards):
+@pytest.mark.parametrize(("writer", "num_shards"), resharding_cases(FOLDERS))
+async def test_snapshot_exports_and_restores_with_the_same_states(tmp_path, writer, num_shards):
+    folder = FOLDERS[writer]
     readings = json.loads((folder / "readings.json").read_text())
     snapshots, store = tmp_path / "snapshots", tmp_path / "store"
     with tarfile.open(folder / "snapshot.tar.xz") as archive:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,6 +34,17 @@ def in_ci(*chosen: str, first: str = OLDEST) -> list:
     return [
         pytest.param(x, marks=() if x in chosen else pytest.mark.release)
         for x in releases_from(first)
+    ]
+
+
+def resharding_cases(writers: Iterable[str]) -> list:
+    """Pairs each writer of two shards' files with 2 and 3 shards. CI has the first and the last."""
+    first, *_, last = writers = list(writers)
+    marks = {(last, 2): (), (first, 3): pytest.mark.integration}
+    return [
+        pytest.param(writer, num_shards, marks=marks.get((writer, num_shards), pytest.mark.release))
+        for writer in writers
+        for num_shards in (2, 3)
     ]
 
 
