@@ -1170,7 +1170,9 @@ class Schedule(_message.Message):
     global_step: _builtins.int
     """Last committed global step."""
     is_lockstep: _builtins.bool
-    """True if the quorum needs every learner, so that no round can pass one by."""
+    """True if the quorum needs every learner, so that no round can pass one by, and each step of this
+    learner serves one round.
+    """
     @_builtins.property
     def due_fragments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Fragments to copy at the next inner-step boundary, most urgent first."""

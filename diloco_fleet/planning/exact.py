@@ -16,7 +16,7 @@ from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
 from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetModel
 from diloco_fleet.planning.outages import episodes
-from diloco_fleet.planning.timeline import Span, Timeline, on_grid, source
+from diloco_fleet.planning.timeline import Span, Timeline, source
 from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
 from learner_client.core.retry import RECOVERY_ATTEMPTS
 from synchronizer_server.core import effects as ef
@@ -130,13 +130,11 @@ class Hub:
             self.feed(ev.Tick())
 
     def _announce(self, schedule: ef.SendSchedule) -> None:
-        if self.model.loss:
-            for learner in self.connected.values():
-                learner.announce(schedule)
-        else:  # without packet loss, it reaches all learners at the same time
-            arrival = (self.kernel.now + on_grid(self.model.latency), schedule)
-            for learner in self.connected.values():
-                learner.schedules.append(arrival)
+        for name, learner in self.connected.items():
+            known = self.core.state.roster.find(name)
+            assert known is not None, "it was admitted"
+            due = known.span.extend(schedule.due_fragments, self.run.num_fragments)
+            learner.announce(schedule.global_step, due)
 
     def _pull(self, effect: ef.SendPull) -> None:
         request, step = self._request, effect.global_step
@@ -223,7 +221,7 @@ class SimulatedLearner:
         core: the core of the current or most recent process.
         training: the spans in which the learner had joined and recovered.
         contributions: flattened rows of `CONTRIBUTION_COLUMNS`.
-        schedules: unprocessed schedules, each with its arrival time in seconds.
+        schedules: unprocessed schedules: arrival in seconds, global step and due fragments.
         num_steps: inner steps of all incarnations.
     """
 
@@ -254,7 +252,7 @@ class SimulatedLearner:
         self._push_s, self._update_s = hub.model.fragment_s(hub.run)
         # Reports prove liveness too, so heartbeats are simulated only in gaps between reports.
         self._silence_s = hub.run.heartbeat_timeout_s / 2
-        self.schedules: deque[tuple[float, ef.SendSchedule]] = deque()
+        self.schedules: deque[tuple[float, int, tuple[int, ...]]] = deque()
         self._updates: deque[tuple[float, int, Version]] = deque()
         self._copied: tuple[int, ...] = ()
         self._pushes: dict[int, Stamp] = {}
@@ -369,9 +367,9 @@ class SimulatedLearner:
         core.count(num_tokens)
         schedules, updates, newest = self.schedules, self._updates, None
         while schedules and schedules[0][0] <= now:
-            newest = schedules.popleft()[1]
+            newest = schedules.popleft()[1:]
         if newest is not None:
-            core.due.scheduled(newest.global_step, newest.due_fragments)
+            core.due.scheduled(*newest)
         while updates and updates[0][0] <= now:
             _, fragment, version = updates.popleft()
             core.applied(fragment, version)
@@ -393,9 +391,9 @@ class SimulatedLearner:
 
     # -- messages from the synchronizer ----------------------------------------------------------
 
-    def announce(self, schedule: ef.SendSchedule) -> None:
+    def announce(self, global_step: int, due: tuple[int, ...]) -> None:
         """Sends a schedule to this learner."""
-        self.schedules.append((self._down.send(self._kernel.now), schedule))
+        self.schedules.append((self._down.send(self._kernel.now), global_step, due))
 
     def update(self, fragment: int, version: Version) -> None:
         """Sends an update to this learner."""

@@ -12,6 +12,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from diloco_fleet.planning.model import MOST_OF_LINK, RATE, SIZE, FleetModel
 from synchronizer_server.capacity import costs
+from synchronizer_server.core.pacing import Pace
+from synchronizer_server.core.spans import span_of
 
 
 class UnitCost(NamedTuple):
@@ -69,7 +71,7 @@ class RankLoad:
     Attributes:
         num_ranks: the ranks of one learner.
         num_holders: those that hold a range. A range is at least one slab.
-        memory_bytes: peak host memory, with a checkpoint in flight.
+        memory_bytes: peak host memory, with a checkpoint in flight, in the slowest learner.
         busy_cores: cores that are busy on average.
         hub_bits_per_s: traffic with the synchronizer, in the busier direction.
         island_bits_per_s: traffic with the other ranks, in each direction.
@@ -100,7 +102,7 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     wire = [costs.wire_bytes(x) for x in (run.codec_up, run.codec_down)]
     more_wire = sum(wire) - 2 * costs.wire_bytes(MEASURED_RUN.codec_up)
     in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
-    in_flight *= _share_in_flight(run) / _share_in_flight(MEASURED_RUN)
+    in_flight *= _share_in_flight(run, _slowest_span(model, run)) / _share_in_flight(MEASURED_RUN)
     memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
     memory += more_wire * _share_in_flight(run)
     cpu_ns = ALONE.cpu_ns + is_island * EXCHANGE.cpu_ns + more_wire * _ns_per_wire_byte()
@@ -122,8 +124,19 @@ def passing_ns(run: RunSettings) -> float:
     return 2 * wire * _ns_per_wire_byte()
 
 
-def _share_in_flight(run: RunSettings) -> float:
-    return min((run.overlap + 1) / run.num_fragments, 1.0)
+def _slowest_span(model: FleetModel, run: RunSettings) -> int:
+    """Returns the span of the slowest learner, at the pace of the fastest."""
+    step_s = model.step * (1.0 + model.speed_spread)
+    if model.stragglers:
+        step_s *= model.slowdown
+    if model.slowdown_every < math.inf:
+        step_s *= model.slowdown
+    pace = Pace(run, run.num_fragments, step_s=model.step)
+    return span_of(step_s, pace, is_needed=run.quorum >= run.num_learners + model.scavenged)
+
+
+def _share_in_flight(run: RunSettings, span: int = 1) -> float:
+    return min((run.overlap + span) / run.num_fragments, 1.0)
 
 
 def _ns_per_wire_byte() -> float:

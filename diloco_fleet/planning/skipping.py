@@ -2,9 +2,9 @@
 
 A round is undisturbed if all learners stay connected, and every pulled learner either pushes in
 time against the current base or has nothing to push. Learners may stall or be slow. The round's
-times then follow from the reports alone, through the server's own `Pace`, and its contributions
-follow from those times. Every assumption is checked for every round. Tests compare the result with
-the exact mode.
+times then follow from the reports alone, through the server's own `Pace` and `SpanPlanner`, and its
+contributions follow from those times. Every assumption is checked for every round. Tests compare
+the result with the exact mode.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.timeline import Floats, Integers, Timeline, on_grid, source
 from synchronizer_server.core.pacing import RECENT_STEPS, Pace, fleet_step_s
+from synchronizer_server.core.spans import Span, SpanPlanner
 from synchronizer_server.core.weights import MAX_TOKENS
 
 Instant = tuple[float, int]
@@ -61,7 +62,7 @@ def skip_rounds(
     _require([x.alive == [(0.0, math.inf)] for x in timelines], "learners come and go")
     _require(2 * model.latency < run.heartbeat_timeout_s, "a first heartbeat may come too late")
     _require([len(x.ends) for x in timelines], "a learner never steps")
-    rounds = _Rounds(model, run, _instants(model, run, _Reports(model, run, timelines)))
+    rounds = _Rounds(model, run, _Reports(model, run, timelines))
     is_complete = 0 < run.total_global_steps == rounds.num_published
     until_s = float(rounds.published[-1]) if is_complete else model.duration
     merging = tally(
@@ -75,39 +76,61 @@ class _Reports:
 
     Attributes:
         pace: the pacing state after all reports consumed so far.
-        fresh: ranks of the learners that have reported since the set was cleared.
-        stepped: ranks of the learners that have ever reported.
+        planned: by rank, a learner's `Span.planned` after each number of its reports.
+        spanned: by rank, the global steps of the rounds that pulled a learner without a new step.
     """
 
     def __init__(self, model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]) -> None:
+        ranks = range(STEP, STEP + len(timelines))
         self.pace = Pace(run, run.num_fragments)
-        self.fresh: set[int] = set()
-        self.stepped: set[int] = set()
+        self.planned = {rank: array("i", [1]) for rank in ranks}
+        self.spanned = {rank: array("q") for rank in ranks}
+        self._planner = SpanPlanner(self.pace)
+        self._spans = {rank: Span() for rank in ranks}
+        self._is_needed = run.quorum >= len(timelines)
+        self._fresh: set[int] = set()
+        self._ready: set[int] = set()
+        self._stepped: set[int] = set()
         self._stream = itertools.chain.from_iterable(_batches(model, timelines))
         self._next = next(self._stream)
         self._own_s: dict[int, float] = {}
         self._median_s: float | None = None
 
     def take(self, now: Instant, until: Instant, enough: float | None = math.inf) -> Instant:
-        """Consumes reports until ``enough`` learners are fresh or ``until``. Returns that time.
+        """Consumes reports until ``enough`` learners can serve a round, or until ``until``.
 
-        None stands for all learners that have stepped.
+        None stands for all learners that have stepped. One of them must be fresh. Returns the time.
         """
-        fresh, pace = self.fresh, self.pace
+        fresh, ready, pace = self._fresh, self._ready, self.pace
         at, rank = now
-        while len(fresh) < (len(self.stepped) if enough is None else enough):
+        while not fresh or len(ready) < (len(self._stepped) if enough is None else enough):
             if self._next > until:
                 return max(now, until)
             at, rank, own_s = self._next
             self._next = next(self._stream)
             fresh.add(rank)
-            self.stepped.add(rank)
+            ready.add(rank)
+            self._stepped.add(rank)
             if own_s:
                 self._own_s[rank] = own_s
                 self._median_s = fleet_step_s(self._own_s.values())
             if self._median_s != pace.step_s and self._median_s is not None:
                 pace.observe_step(self._median_s)
+            span = self._spans[rank]
+            self._planner.on_reported(span, self._own_s.get(rank), is_needed=self._is_needed)
+            self.planned[rank].append(span.planned)
         return at, rank
+
+    def pull(self, global_step: int) -> None:
+        """Pulls the learners that can serve a round, and keeps those that can serve the next."""
+        for rank in self._ready - self._fresh:
+            self.spanned[rank].append(global_step)
+        spans = self._spans
+        slower = [x for x in self._ready if spans[x].copied > 1 or spans[x].remaining]
+        for rank in slower:
+            spans[rank].on_pulled(global_step, is_new_step=rank in self._fresh)
+        self._ready = {rank for rank in slower if spans[rank].remaining}
+        self._fresh.clear()
 
 
 def _batches(model: FleetModel, timelines: Sequence[Timeline]) -> Iterator[Iterator[Report]]:
@@ -163,7 +186,7 @@ def _instants(model: FleetModel, run: RunSettings, reports: _Reports) -> Floats:
         now = reports.take(now, (now[0] + grace_s, TIMER), run.num_learners if is_startup else None)
         if now[0] > model.duration:
             break
-        reports.fresh.clear()
+        reports.pull(global_step)
         staged = up.send(now[0] + up.latency_s, up_s)
         if staged >= now[0] + pace.push_limit_s(None):
             raise DisturbedError("pushes may come too late")
@@ -178,8 +201,10 @@ def _instants(model: FleetModel, run: RunSettings, reports: _Reports) -> Floats:
 class _Rounds:
     """Derives each learner's contributions from the times of all rounds."""
 
-    def __init__(self, model: FleetModel, run: RunSettings, instants: Floats) -> None:
+    def __init__(self, model: FleetModel, run: RunSettings, reports: _Reports) -> None:
+        instants = _instants(model, run, reports)
         self._model, self._run = model, run
+        self._reports = reports
         self._latency_s = on_grid(model.latency)
         self._opened, self._asked, self._rank, self._staged = instants[:4]
         self.published, self._delivered = instants[4:]
@@ -219,14 +244,30 @@ class _Rounds:
         just_in = (arrivals[earlier] == self._asked) & (STEP + index <= self._rank)
         return np.asarray(earlier + just_in)
 
+    def _copied_through(self, index: int, timeline: Timeline, copied_at: Floats) -> Integers:
+        """Returns the global step of the last round for which each of these boundaries copies."""
+        sent_by = copied_at - self._latency_s
+        num_opened = np.searchsorted(self._opened, sent_by, side="right")
+        schedules = np.sort(np.concatenate([[-math.inf], self._opened, self.published]))
+        sent_at = schedules[np.searchsorted(schedules, sent_by, side="right") - 1]
+        arrivals = timeline.ends + self._latency_s
+        planned = np.asarray(self._reports.planned[STEP + index])
+        # A report in the same instant may come before the schedule or after it.
+        before = planned.take(np.searchsorted(arrivals, sent_at), mode="clip")
+        after = planned.take(np.searchsorted(arrivals, sent_at, side="right"), mode="clip")
+        return np.asarray(
+            num_opened.clip(min=1) + self._run.overlap + np.minimum(before, after) - 1
+        )
+
     def _pushes(self, index: int, timeline: Timeline) -> Integers:
         model, run, ends = self._model, self._run, timeline.ends
         reported = self._reported(index, timeline)
-        rounds = np.flatnonzero(np.diff(reported, prepend=0))
+        is_pulled = np.diff(reported, prepend=0) > 0
+        is_pulled[np.asarray(self._reports.spanned[STEP + index]) - 1] = True
+        rounds = np.flatnonzero(is_pulled)
         local_step = np.searchsorted(ends, self._asked[rounds] + self._latency_s)
         copied_at = ends[local_step - 1]
-        announced = self._opened[(rounds - run.overlap).clip(min=0)] + self._latency_s
-        _require((copied_at >= announced) | (rounds <= run.overlap), "a pull finds no copy")
+        _require(rounds < self._copied_through(index, timeline, copied_at), "a pull finds no copy")
         base = (rounds + 1 - run.num_fragments).clip(min=0)
         applied_at = np.where(base > 0, np.searchsorted(ends, self._delivered[base - 1]) + 1, 0)
         _require(applied_at <= local_step, "a learner stands on an older base")

@@ -129,7 +129,7 @@ class Oracle:
         self._highest_granted: dict[str, Incarnation] = {}
         self._proposed: dict[str, dict[object, Incarnation]] = {}
         self._reported_step: dict[tuple[int, str, Incarnation], int] = {}
-        self._pulled_step: dict[tuple[int, str, Incarnation], int] = {}
+        self._served: dict[tuple[int, str, Incarnation, int], set[int]] = {}
         self._newest_published: Key | None = None
         self._seeds: set[Key] = set()
         self._published_at: float | None = None
@@ -451,11 +451,16 @@ class Oracle:
         self._granted[term, learner_id] = incarnation
 
     def _check_pull(self, engine: Engine, pull: fx.SendPull) -> None:
-        """One local step serves one round."""
+        """One local step serves no round twice, and at most half of the fragments."""
         key = (engine.core.state.term, pull.learner_id, pull.incarnation)
         reported = self._reported_step.get(key, 0)
-        assert reported > self._pulled_step.get(key, 0), f"{key} is pulled twice for one step"
-        self._pulled_step[key] = reported
+        assert reported, f"{key} is pulled before its first step"
+        served = self._served.setdefault((*key, reported), set())
+        assert pull.global_step not in served, f"{key} is pulled twice for one step and round"
+        served.add(pull.global_step)
+        most = max(self._layout.num_fragments // 2, 1)
+        assert len(served) <= most, f"one step of {key} serves the rounds {sorted(served)}"
+        self._counts["steps_pulled_again"] += len(served) > 1
         learner = engine.core.state.roster.find(pull.learner_id)
         assert learner is not None, f"{pull.learner_id} is pulled and has not joined"
         assert learner.live, f"{pull.learner_id} is pulled and is {learner.state}"

@@ -15,7 +15,8 @@ class DueFragments:
     """Follows the synchronizer's schedule, and computes it when the last one is out of date.
 
     A fragment is merged every P global steps, and at most tau rounds are in flight. Only the tau +
-    1 rounds after the last committed one can therefore pull before the next boundary.
+    1 rounds after the last committed one can therefore pull before the next boundary. The
+    schedule of a slower learner is longer, because more rounds fall into its step.
 
     Args:
         num_fragments: P.
@@ -77,9 +78,10 @@ class DueFragments:
         return (following,) if following in due else due
 
     def now(self) -> tuple[int, ...]:
-        """Returns the fragments to copy, most urgent first. A stale schedule is ignored."""
+        """Returns the fragments to copy, most urgent first. A stale schedule gives their count."""
         if self._scheduled and self._scheduled_at >= self._global_step:
             return self._scheduled
         first = self._global_step + 1
-        steps = range(first, first + min(self._overlap + 1, self._num_fragments))
+        count = max(self._overlap + 1, len(self._scheduled))
+        steps = range(first, first + min(count, self._num_fragments))
         return tuple(step % self._num_fragments for step in steps)

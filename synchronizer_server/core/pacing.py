@@ -14,6 +14,9 @@ from decoupled_diloco.settings import RunSettings
 RECENT_STEPS: Final = 5
 """Number of report intervals whose median is a learner's step time."""
 
+SLOWER: Final = 1.1
+"""A learner counts as slower if its steps take over this many times as long as the fleet's."""
+
 _MOST_ABOVE_LOW: Final = 1.1
 _FEWEST_TO_COMPARE: Final = 3
 _FASTEST: Final = 32.0
@@ -22,15 +25,18 @@ _FASTEST: Final = 32.0
 def fleet_step_s(own_steps_s: Iterable[float]) -> float | None:
     """The median of the learners' step times, seconds; None if there are none.
 
-    For an even count it is the mean of the middle two, capped at 1.1 times the faster one, so that
-    one slow learner of two does not set the pace. With three or more, the faster one counts as at
-    least 1/32 of that mean, so that implausibly fast reports do not set it either.
+    For an even count it is the mean of the middle two, or the faster one if the other is `SLOWER`,
+    so that one slow learner of two does not set the pace. With three or more, the faster one counts
+    as at least 1/32 of that mean, so that implausibly fast reports do not set it either.
     """
     return sorted_fleet_step_s(sorted(own_steps_s))
 
 
-def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
-    """`fleet_step_s` for step times in ascending order, in constant time."""
+def sorted_fleet_step_s(steps: Sequence[float], *, has_spans: bool = True) -> float | None:
+    """`fleet_step_s` for step times in ascending order, in constant time.
+
+    ``has_spans`` is `Rules.steps_span_rounds`. Without it, a slower learner adds up to a tenth.
+    """
     if not steps:
         return None
     low = steps[(len(steps) - 1) // 2]
@@ -39,6 +45,8 @@ def sorted_fleet_step_s(steps: Sequence[float]) -> float | None:
         return low
     if len(steps) >= _FEWEST_TO_COMPARE:
         low = max(low, (low + high) / 2 / _FASTEST)
+    if has_spans:
+        return low if high > SLOWER * low else (low + high) / 2
     return min((low + high) / 2, _MOST_ABOVE_LOW * low)
 
 

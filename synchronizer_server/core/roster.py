@@ -20,6 +20,7 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import RECENT_STEPS, sorted_fleet_step_s
 from synchronizer_server.core.records import DrainRecord
+from synchronizer_server.core.spans import Span
 
 _RATE_SMOOTHING: Final = 0.2
 _RECENT_LOSSES: Final = 15
@@ -60,6 +61,7 @@ class Learner:
         last_seen_at: time of its last message, seconds.
         local_step: last reported local step.
         asked_step: local step at its last pull; it is fresh above that step.
+        span: the rounds that one of its steps serves.
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
@@ -93,6 +95,7 @@ class Learner:
     state: LearnerState = LearnerState.JOINED
     local_step: int = 0
     asked_step: int = 0
+    span: Span = field(default_factory=Span)
     reported_at: float | None = None
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
     step_s: float | None = None
@@ -129,8 +132,12 @@ class Learner:
 
     @property
     def fresh(self) -> bool:
-        """True if it has stepped since its last pull. One local step serves one round."""
+        """True if it has stepped since its last pull."""
         return self.local_step > self.asked_step and self.takes_part
+
+    def can_serve(self, global_step: int) -> bool:
+        """Whether it has a step for this round: a new one, or one whose span includes the round."""
+        return self.local_step > self.asked_step or global_step in self.span.remaining
 
     def observe_transfer(self, seconds: float) -> None:
         """Updates the usual transfer time with one push."""
@@ -149,7 +156,6 @@ class Roster:
         self._has_expected = False
         self._taking_part: list[Learner] | None = None
         self._steps_s: list[float] | None = None
-        self._median_s: float | None = None
         self._num_around: int | None = None
         self._least_rate: float | None = None
         self._taken: dict[str, int] = {}
@@ -231,9 +237,9 @@ class Roster:
             self._steps_s = self._least_rate = None
         return self._taking_part
 
-    def fresh(self) -> list[Learner]:
-        """Learners that are `Learner.fresh`, by id."""
-        return [x for x in self.taking_part() if x.local_step > x.asked_step]
+    def ready(self, global_step: int) -> list[Learner]:
+        """Learners that take part and can serve this round, by id."""
+        return [x for x in self.taking_part() if x.can_serve(global_step)]
 
     def move(self, learner: Learner, state: LearnerState) -> None:
         """Changes a learner's state."""
@@ -365,7 +371,6 @@ class Roster:
             if learner.step_s is not None:
                 del self._steps_s[bisect.bisect_left(self._steps_s, learner.step_s)]
             bisect.insort(self._steps_s, step_s)
-            self._median_s = sorted_fleet_step_s(self._steps_s)
         learner.step_s = step_s
 
     def expected(self) -> list[Learner]:
@@ -391,10 +396,9 @@ class Roster:
             self._least_rate = min((x.most_tokens_per_step for x in learners), default=0.0)
         return self._least_rate
 
-    def median_step_s(self) -> float | None:
+    def median_step_s(self, *, has_spans: bool = True) -> float | None:
         """`fleet_step_s` of the learners that take part, seconds; None before any has one."""
         learners = self.taking_part()
         if self._steps_s is None:
             self._steps_s = sorted([x.step_s for x in learners if x.step_s is not None])
-            self._median_s = sorted_fleet_step_s(self._steps_s)
-        return self._median_s
+        return sorted_fleet_step_s(self._steps_s, has_spans=has_spans)

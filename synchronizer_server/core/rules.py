@@ -31,3 +31,6 @@ class Rules:
 
     returns_discarded_data: bool = True
     """Leased samples whose steps reached no fragment are leased again."""
+
+    steps_span_rounds: bool = True
+    """One step of a slower learner serves several rounds, and no longer stretches the pace."""

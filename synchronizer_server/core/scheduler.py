@@ -150,15 +150,15 @@ class Scheduler:
     # -- quorum and grace ------------------------------------------------------------------------
 
     def candidates(self, round_: Round) -> list[Learner]:
-        """Fresh learners that this round has not accepted yet.
+        """Learners that can serve this round, and that it has not accepted yet.
 
         A learner that has just left quarantine is pulled by only one round at a time.
         """
-        fresh = self.state.roster.fresh()
+        ready = self.state.roster.ready(round_.global_step)
         if not round_.accepted and self.state.quarantine.is_empty:
-            return fresh
+            return ready
         return [
-            x for x in fresh if x.learner_id not in round_.accepted and not self._is_being_probed(x)
+            x for x in ready if x.learner_id not in round_.accepted and not self._is_being_probed(x)
         ]
 
     def _is_being_probed(self, learner: Learner) -> bool:
@@ -167,11 +167,11 @@ class Scheduler:
         )
 
     def absent(self, round_: Round) -> list[Learner]:
-        """Learners that take part, are not fresh, and that this round has not accepted."""
+        """Learners that take part, cannot serve this round, and that it has not accepted."""
         return [
             x
             for x in self.state.roster.taking_part()
-            if not x.fresh and x.learner_id not in round_.accepted
+            if not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
         ]
 
     def awaits_joining(self, round_: Round) -> bool:
@@ -189,7 +189,7 @@ class Scheduler:
         awaits_joining = self.awaits_joining(round_)
         for _ in learners:
             x = learners[at % count]
-            is_absent = x.local_step <= x.asked_step and x.learner_id not in round_.accepted
+            is_absent = not x.can_serve(round_.global_step) and x.learner_id not in round_.accepted
             if is_absent and (x.stepped or awaits_joining):
                 self._absent_at = at % count
                 return True
@@ -226,7 +226,10 @@ class Scheduler:
         candidates = self.candidates(round_)
         if spared := self._spared(round_):
             candidates = [x for x in candidates if x.learner_id not in spared]
-        return len(round_.accepted) + len(candidates) >= self.state.quorum
+        if len(round_.accepted) + len(candidates) < self.state.quorum:
+            return False
+        # Spans alone start no round. Its grace window could end before any other learner steps.
+        return bool(round_.accepted) or any(x.fresh for x in candidates)
 
     def _spared(self, round_: Round) -> set[str]:
         """Ids of the learners with slow links, unless the others have kept this round waiting."""
@@ -309,6 +312,7 @@ class Scheduler:
                 if name not in turns_s:
                     continue
                 limit_s = turns_s[name]
+            learner.span.on_pulled(step, is_new_step=learner.fresh)
             learner.asked_step = learner.local_step
             pending = round_.pending[name] = Pending(incarnation, now, limit_s, now + limit_s)
             pending.is_hurried = limit_s < usual_s
@@ -369,6 +373,7 @@ class Scheduler:
     # -- pulling, merging, committing ------------------------------------------------------------
 
     def _settle_pulling(self, round_: Round) -> None:
+        self._end_failed_spans(round_)
         num_excused = self.pushes.review_norms(round_)
         if len(round_.accepted) + num_excused >= self.state.quorum:
             round_.move(RoundInput.FULL)
@@ -380,6 +385,13 @@ class Scheduler:
         else:
             round_.move(RoundInput.TOO_FEW_ACCEPTED)
             self._send_schedule()
+
+    def _end_failed_spans(self, round_: Round) -> None:
+        """Keeps one bad step, or one freeze, from failing in every round of its span."""
+        for learner_id, reason in round_.dropped.items():
+            learner = self.state.roster.find(learner_id)
+            if learner is not None and reason is not Reason.NOT_READY:
+                learner.span.end()
 
     def on_sum_lost(self, global_step: int) -> None:
         """Empties a round so that it collects again. An abandoned round stays abandoned."""

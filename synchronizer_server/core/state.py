@@ -194,6 +194,11 @@ class CoreState:
             self.committed, self.last_step or 0, self.length.num_tokens, self.settings.total_tokens
         )
 
+    @property
+    def needs_every_learner(self) -> bool:
+        """True if the quorum lets no round pass a learner by."""
+        return self.quorum >= len(self.roster.taking_part())
+
     def round(self, global_step: int) -> Round | None:
         """The round of ``global_step`` if it is in flight."""
         for round_ in self.rounds:

@@ -21,6 +21,7 @@ from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.scheduler import Scheduler
 from synchronizer_server.core.seeding import Seeding
 from synchronizer_server.core.snapshots import Snapshots
+from synchronizer_server.core.spans import SpanPlanner
 from synchronizer_server.core.state import CoreState, Restored, RollBackOrder, new_state
 from synchronizer_server.core.waits import Waiting, WaitLog, Waits
 
@@ -53,6 +54,7 @@ class SynchronizerCore:
         )
         self._pushes = PushHandler(self.state)
         self._scheduler = Scheduler(self.state, self._pushes)
+        self._spans = SpanPlanner(self.state.pace)
         self._seeding = Seeding(self.state)
         self.snapshots = Snapshots(self.state)
         self._data = DataDispatcher(self.state)
@@ -316,10 +318,14 @@ class SynchronizerCore:
             return
         self.state.account.on_reported(trusted)
         self._data.on_reported(trusted)
-        median = self.state.roster.median_step_s()
+        has_spans = self.state.rules.steps_span_rounds
+        median = self.state.roster.median_step_s(has_spans=has_spans)
         if median is not None and median != self.state.pace.step_s:
             self.state.pace.observe_step(median)
             self.next_deadline = min(self.next_deadline, self._wait_log.first_news_at(now))
+        if has_spans:
+            is_needed = self.state.needs_every_learner
+            self._spans.on_reported(learner.span, learner.step_s, is_needed=is_needed)
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

@@ -179,8 +179,11 @@ class Waits:
         return f"{missing} planned learners that are not live"
 
     def _quorum_detail(self, round_: Round) -> str:
-        have = len(round_.accepted) + len(self.scheduler.candidates(round_))
+        candidates = self.scheduler.candidates(round_)
+        have = len(round_.accepted) + len(candidates)
         absent = [x.learner_id for x in self.scheduler.absent(round_)]
+        if len(candidates) >= self.state.quorum and not any(x.fresh for x in candidates):
+            return "waiting for any learner to finish a step"
         # `WaitLog` logs whenever this text changes, so it must show every count and name.
         counts = f"quorum {self.state.quorum}" + (f", {have} ready" if have else "")
         parts = [f"waiting for {_awaited_text(absent, self.state.quorum - have)} ({counts})"]

@@ -234,7 +234,9 @@ class Engine:
             case fx.SendPull():
                 self._send_pull(effect)
             case fx.SendSchedule():
-                self._send_all(self._schedule(effect.global_step, effect.due_fragments))
+                self._send_schedule(
+                    list(self.streams.values()), effect.global_step, effect.due_fragments
+                )
             case fx.SendDrain():
                 drain = pb.ReportResponse(drain=pb.Drain(reason=effect.reason))
                 self.send_to(effect.learner_id, effect.incarnation, drain)
@@ -292,11 +294,24 @@ class Engine:
 
     # -- streams ---------------------------------------------------------------------------------
 
-    def _schedule(self, global_step: int, due: tuple[int, ...]) -> pb.ReportResponse:
+    def _send_schedule(
+        self, streams: list[ReportStream], global_step: int, due: tuple[int, ...]
+    ) -> None:
+        """Sends the fleet's schedule. A slower learner gets a longer one."""
         state = self.core.state
-        is_lockstep = state.quorum >= len(state.roster.taking_part())
-        schedule = pb.Schedule(global_step=global_step, due_fragments=due, is_lockstep=is_lockstep)
-        return pb.ReportResponse(schedule=schedule)
+        usual = pb.ReportResponse(
+            schedule=pb.Schedule(
+                global_step=global_step, due_fragments=due, is_lockstep=state.needs_every_learner
+            )
+        )
+        for stream in streams:
+            learner = state.roster.find(stream.learner_id)
+            if learner is None or learner.span.planned == 1:
+                self.send(stream, usual)
+            else:
+                own = learner.span.extend(due, state.num_fragments)
+                longer = pb.Schedule(global_step=global_step, due_fragments=own)
+                self.send(stream, pb.ReportResponse(schedule=longer))
 
     def _send_all(self, message: pb.ReportResponse) -> None:
         for stream in list(self.streams.values()):
@@ -326,7 +341,7 @@ class Engine:
             )
         )
         if state.seeded:
-            stream.send(self._schedule(state.committed, state.due_fragments()))
+            self._send_schedule([stream], state.committed, state.due_fragments())
         learner = state.roster.find(learner_id)
         if learner is not None and learner.quarantine:
             until = state.quarantine.until(learner_id)

@@ -22,7 +22,7 @@ CORE_TESTS = ROOT / "tests" / "synchronizer" / "core"
 TESTS = (
     "pace", "pushes", "rounds", "commit", "membership", "waits", "traces", "norm_bound",
     "quarantine", "counters", "roll_back", "store_lost", "random_fleets", "forced_promotion",
-    "election", "deadlines",
+    "election", "deadlines", "spans",
 )  # fmt: skip
 FIRST_TESTS = {
     "election": (
@@ -31,6 +31,10 @@ FIRST_TESTS = {
     "deadlines": (
         "needed_push_is_dropped", "straggler_is_waited_for", "leaders_wait_counts",
         "overdue_round_pulls_no_others", "staging_room_is_kept_for_ever", "turns_never_grow",
+    ),
+    "spans": (
+        "a_span_never_runs_out", "spans_alone_start_a_round", "a_failed_step_serves_on",
+        "timing_alone_gives_a_span", "a_span_precedes_its_copies",
     ),
     "commit": ("commit_in_any_order", "publish_before_persist", "a_failed_persist_is_not_retried"),
     "rounds": ("two_rounds_collect", "rounds_are_not_paced"),
@@ -75,6 +79,11 @@ class Mutant:
 MUTANTS = (
     Mutant("freshness_is_not_consumed", "scheduler",
            "            learner.asked_step = learner.local_step\n", ""),
+    Mutant("a_span_never_runs_out", "spans", " if is_new_step else self.remaining.stop", ""),
+    Mutant("spans_alone_start_a_round", "scheduler", "any(x.fresh for x in candidates)", "True"),
+    Mutant("a_failed_step_serves_on", "scheduler", "learner.span.end()", "pass"),
+    Mutant("timing_alone_gives_a_span", "spans", " or num_missed < _LAPS_BEHIND", ""),
+    Mutant("a_span_precedes_its_copies", "spans", "min(span.planned, planned)", "planned"),
     Mutant("lost_learner_stays_pending", "synchronizer",
            "        self._pushes.drop_learner(learner.learner_id, Reason.LEARNER_GONE, message)\n",
            ""),

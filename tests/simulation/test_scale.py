@@ -67,6 +67,12 @@ def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
     assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
 
 
+@pytest.mark.parametrize("quorum", [1, 4])
+def test_rounds_with_a_slower_learner_can_be_skipped(quorum) -> None:
+    fleet = replace(CALM, stragglers=1, step_jitter=0.05), replace(RUN, quorum=quorum)
+    assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
+
+
 def test_skip_mode_refuses_disturbed_rounds_with_the_reason() -> None:
     with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*leaders die.*exact"):
         simulate(replace(CALM, failover_every=100.0), RUN, mode="skip")
@@ -80,10 +86,11 @@ def test_undisturbed_learners_all_take_part_and_send_the_model_once_in_h_steps()
     assert outcome.down_bits_per_s == outcome.up_bits_per_s
 
 
-def test_a_straggler_holds_merging_up_only_where_the_quorum_needs_it() -> None:
-    free, held = (play(replace(RUN, quorum=k), stragglers=1) for k in (1, 4))
+def test_a_very_slow_learner_holds_merging_up_only_where_the_quorum_needs_it() -> None:
+    changes = {"stragglers": 1, "slowdown": 12.0, "duration": 1200.0}
+    free, held = (play(replace(RUN, quorum=k), **changes) for k in (1, 4))
     assert free.merging.measured_h == pytest.approx(24, abs=0.5)
-    assert held.merging.measured_h == pytest.approx(72, abs=0.5)
+    assert held.merging.measured_h == pytest.approx(48, abs=0.5)
     assert free.num_steps == held.num_steps
 
 
@@ -124,7 +131,7 @@ def test_all_faults_at_once_are_decided_by_the_seed(seed: int) -> None:
     )  # fmt: skip
     outcome = simulate(model, run)
     assert outcome == simulate(model, run) != simulate(replace(model, seed=-1), run)
-    assert outcome.merging.num_contributions <= outcome.num_steps
+    assert outcome.merging.num_rounds <= outcome.num_steps
     assert min(outcome.merging.contributors, default=run.quorum) >= run.quorum
 
 

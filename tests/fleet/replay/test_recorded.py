@@ -174,9 +174,7 @@ def round_of(records, step):
 def test_decisions_are_replayed_under_the_norm_rule_of_their_tape(tmp_path):
     async def record():
         async with bench_in(tmp_path, is_full=True) as bench:
-            bench.engine.core.state.rules = Rules(
-                norm_bound_follows=False
-            )  # as before the rule existed
+            bench.engine.core.state.rules = Rules(norm_bound_follows=False)
             await bench.run(24)
             for toy in bench.toys.values():
                 toy.optimizer.register_step_pre_hook(

@@ -100,6 +100,13 @@ def test_in_lockstep_a_step_after_a_pull_copies_only_the_next_fragment(is_lockst
     assert due.take_needed() == (1, 2, 3), "no pull took the step before this one"
 
 
+def test_a_slower_learner_copies_as_far_ahead_when_an_update_overtakes_its_schedule():
+    due = DueFragments(8, 2)
+    due.scheduled(3, [4, 5, 6, 7, 0])
+    due.observe(4)
+    assert due.take_needed() == (5, 6, 7, 0, 1)
+
+
 def test_a_round_that_collects_again_gets_a_new_copy_in_lockstep():
     due = DueFragments(4, 2)
     due.pulled(1)

@@ -20,7 +20,7 @@ class Checks:
     num_events: int
     models: dict[str, Model]
     granted: dict[str, Incarnation]
-    asked: dict[tuple[str, Incarnation], int]
+    served: dict[tuple[str, Incarnation, int], set[int]]
     reported: dict[tuple[str, Incarnation], int]
     records: list[ef.RoundSummary]
     results: dict[int, Version]
@@ -34,8 +34,10 @@ class Checks:
         assert not learner.quarantine, "pulled while quarantined"
         assert pull.incarnation == self.granted[pull.learner_id]
         key = (pull.learner_id, pull.incarnation)
-        assert self.reported.get(key, 0) > self.asked.get(key, 0), "asked twice for one local step"
-        self.asked[key] = self.reported[key]
+        served = self.served.setdefault((*key, self.reported[key]), set())
+        assert pull.global_step not in served, "a round asks twice for one local step"
+        served.add(pull.global_step)
+        assert len(served) <= max(self.P // 2, 1), "one local step serves too many rounds"
         assert pull.fragment == pull.global_step % self.P
 
     def check_persist(self, summary: ef.RoundSummary) -> None:

@@ -56,7 +56,7 @@ class World(Learners, Checks):
         self.persisting: int | None = None
         self.published = 0
         # what is checked
-        self.asked: dict[tuple[str, Incarnation], int] = {}
+        self.served: dict[tuple[str, Incarnation, int], set[int]] = {}
         self.reported: dict[tuple[str, Incarnation], int] = {}
         self.open_pushes: dict[ev.PushKey, int] = {}  # the newest stream of each
         self.accepted_bases: set[tuple[str, int, Version]] = set()
@@ -137,11 +137,10 @@ class World(Learners, Checks):
                 for model in self.models.values():
                     if self.connected(model, model.incarnation):
                         epoch = model.epoch
+                        span = self.core.state.roster.find(model.name).span
+                        due = span.extend(effect.due_fragments, self.P)
                         self.later(
-                            self.latency(),
-                            lambda m=model, e=epoch, d=effect.due_fragments: self.scheduled(
-                                m, e, d
-                            ),
+                            self.latency(), lambda m=model, e=epoch, d=due: self.scheduled(m, e, d)
                         )
             case ef.GrantSeed():
                 model = self.models[effect.learner_id]
