@@ -383,7 +383,7 @@ SHARD_MUTANTS = (
 )  # fmt: skip
 """The mutants that only a fleet with shards can catch."""
 
-RELAYED = f"{SERVER}.leader.relayed_pushes"
+RELAYED = f"{SERVER}.leader.sites.relayed_pushes"
 COPIES = "diloco_fleet.relay.copies"
 
 RELAY_MUTANTS = (
@@ -411,9 +411,9 @@ RELAY_MUTANTS = (
            "    _hold(engine, push, ev.WAIT_FOR_RELAY)\n", '    _hold(engine, push, "")\n'),
     Mutant("a_hung_relay_gets_every_push", RELAYED, "and num_arrived == size:", "and False:"),
     Mutant("an_update_waits_for_the_copy", COPIES, " and result in self._ahead()", ""),
-    Mutant("a_silent_relay_is_doubted_for_ever", f"{SERVER}.leader.relay_links",
+    Mutant("a_silent_relay_is_doubted_for_ever", f"{SERVER}.leader.sites.relay_links",
            "get_running_loop().time(), False", "get_running_loop().time(), self.is_doubted"),
-    Mutant("a_relay_keeps_its_pushes", f"{SERVER}.leader.sites",
+    Mutant("a_relay_keeps_its_pushes", f"{SERVER}.leader.sites.routing",
            "            push.ranges.forget()\n", ""),
 )  # fmt: skip
 """The mutants that only a fleet with relays can catch."""
