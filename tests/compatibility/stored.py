@@ -12,6 +12,7 @@ import socket
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -24,9 +25,18 @@ from tests.compatibility.versions import Source
 def digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
     """A short hash of the dtype, shape and values of each tensor."""
     return {
-        name: hashlib.sha256(f"{x.dtype} {x.tolist()}".encode()).hexdigest()[:12]
+        name: hashlib.sha256(f"{x.dtype} {_as_text(x)}".encode()).hexdigest()[:12]
         for name, x in tensors.items()
     }
+
+
+def _as_text(values: torch.Tensor | np.ndarray) -> str:
+    """Equals ``str(values.tolist())``, but formats each distinct value of a fragment only once."""
+    if not isinstance(values, np.ndarray) or (values.ndim, values.dtype) != (1, np.float32):
+        return str(values.tolist())
+    distinct, indices = np.unique(values.view(np.uint32), return_inverse=True)
+    texts = np.array([repr(x) for x in distinct.view(np.float32).tolist()], dtype=object)
+    return f"[{', '.join(texts[indices])}]"
 
 
 def read_export(run: Path) -> dict[str, object]:

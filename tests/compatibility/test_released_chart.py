@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
-from tests.compatibility.versions import recorded, releases_from
+from tests.compatibility.versions import NEWEST, recorded, releases_from
 from tests.support.deploy.chart import CHART, IMAGE, render_text
 
 READINGS = {
@@ -36,7 +36,12 @@ def test_values_and_their_choices_exist(release):
 @pytest.mark.integration
 @pytest.mark.parametrize("reuses_values", [False, True], ids=["new defaults", "old defaults"])
 @pytest.mark.parametrize(
-    ("release", "case"), [(x, y) for x in READINGS for y in READINGS[x]["cases"]]
+    ("release", "case"),
+    [
+        pytest.param(x, case, marks=() if x in ("0.2.0", NEWEST) else pytest.mark.release)
+        for x in READINGS
+        for case in READINGS[x]["cases"]
+    ],
 )
 def test_values_render_the_same_names_and_immutable_fields(release, case, reuses_values, reusing):
     chart = reusing[release] if reuses_values else CHART

@@ -227,17 +227,18 @@ def test_every_word_of_a_command_reaches_the_script():
     assert resolve({}, variables, None, default_run_id="x").command == tuple(words)
 
 
-def test_settings_keep_their_values_through_yaml():
+@pytest.mark.parametrize("num_learners", [10, pytest.param(1000, marks=pytest.mark.release)])
+def test_settings_keep_their_values_through_yaml(num_learners):
     resources = render_text(
-        "image: a:1\ncommand: python train.py\nlearners: 1000\n"
+        f"image: a:1\ncommand: python train.py\nlearners: {num_learners}\n"
         "run: {data_mode: leases, data_length: 123456789012, total_global_steps: 0, grace: no,"
         " replication: off, outer_momentum: 0, startup_wait_s: 5min, data_lease_length: 1e6}"
     )
     variables = find(resources, "ConfigMap", "run")["data"]
     assert resolve({}, variables, None, default_run_id="x").run.value == RunSettings(
-        num_learners=1000, data_mode="leases", data_length=123456789012, total_global_steps=0,
+        num_learners=num_learners, data_mode="leases", data_length=123456789012,
         grace=False, replication="off", outer_momentum=0.0, startup_wait_s=300.0,
-        data_lease_length=10**6,
+        data_lease_length=10**6, total_global_steps=0,
     )  # fmt: skip
 
 

@@ -29,7 +29,8 @@ def helm(*arguments: object, given: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         ("helm", *map(str, arguments)),
         input=given,
-        env={**os.environ, "KUBECONFIG": os.devnull},
+        # By default, garbage collection takes a quarter of such a short run.
+        env={**os.environ, "KUBECONFIG": os.devnull, "GOGC": "400"},
         capture_output=True,
         text=True,
         check=False,
