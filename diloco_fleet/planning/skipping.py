@@ -18,7 +18,7 @@ from typing import Final
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
-from numpy.typing import ArrayLike
+from numpy.typing import ArrayLike, NDArray
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.settings import RunSettings
@@ -83,7 +83,7 @@ class _Reports:
     def __init__(self, model: FleetModel, run: RunSettings, timelines: Sequence[Timeline]) -> None:
         ranks = range(STEP, STEP + len(timelines))
         self.pace = Pace(run, run.num_fragments)
-        self.planned = {rank: array("i", [1]) for rank in ranks}
+        self.planned = {rank: array("H", [1]) for rank in ranks}
         self.spanned = {rank: array("q") for rank in ranks}
         self._planner = SpanPlanner(self.pace)
         self._spans = {rank: Span() for rank in ranks}
@@ -244,10 +244,12 @@ class _Rounds:
         just_in = (arrivals[earlier] == self._asked) & (STEP + index <= self._rank)
         return np.asarray(earlier + just_in)
 
-    def _copied_through(self, index: int, timeline: Timeline, copied_at: Floats) -> Integers:
-        """Returns the global step of the last round for which each of these boundaries copies."""
+    def _has_copy(
+        self, index: int, timeline: Timeline, global_steps: Integers, copied_at: Floats
+    ) -> NDArray[np.bool_]:
+        """Whether the schedule that a learner knew at each of these times included that round."""
         sent_by = copied_at - self._latency_s
-        num_opened = np.searchsorted(self._opened, sent_by, side="right")
+        num_opened = np.searchsorted(self._opened, sent_by, side="right").clip(min=1)
         schedules = np.sort(np.concatenate([[-math.inf], self._opened, self.published]))
         sent_at = schedules[np.searchsorted(schedules, sent_by, side="right") - 1]
         arrivals = timeline.ends + self._latency_s
@@ -255,9 +257,12 @@ class _Rounds:
         # A report in the same instant may come before the schedule or after it.
         before = planned.take(np.searchsorted(arrivals, sent_at), mode="clip")
         after = planned.take(np.searchsorted(arrivals, sent_at, side="right"), mode="clip")
-        return np.asarray(
-            num_opened.clip(min=1) + self._run.overlap + np.minimum(before, after) - 1
-        )
+        ahead = global_steps - num_opened
+        has_copy = ahead < self._run.overlap + np.minimum(before, after)
+        may_have_copy = ahead < self._run.overlap + np.maximum(before, after)
+        may_have_copy |= ahead >= self._run.num_fragments
+        _require(has_copy == may_have_copy, "a pull may find no copy")
+        return np.asarray(has_copy)
 
     def _pushes(self, index: int, timeline: Timeline) -> Integers:
         model, run, ends = self._model, self._run, timeline.ends
@@ -267,7 +272,6 @@ class _Rounds:
         rounds = np.flatnonzero(is_pulled)
         local_step = np.searchsorted(ends, self._asked[rounds] + self._latency_s)
         copied_at = ends[local_step - 1]
-        _require(rounds < self._copied_through(index, timeline, copied_at), "a pull finds no copy")
         base = (rounds + 1 - run.num_fragments).clip(min=0)
         applied_at = np.where(base > 0, np.searchsorted(ends, self._delivered[base - 1]) + 1, 0)
         _require(applied_at <= local_step, "a learner stands on an older base")
@@ -276,6 +280,7 @@ class _Rounds:
         tokens = np.append(0, np.cumsum(timeline.samples, dtype=np.int64)) * model.sequence_length
         known = np.searchsorted(self._delivered, copied_at, side="right")
         is_ready = local_step > applied_at
+        is_ready &= self._has_copy(index, timeline, rounds + 1, copied_at)
         self.dropped[Reason.NOT_READY.value] += int(np.sum(rounds[~is_ready] < self.num_published))
         counters = (local_step - applied_at, tokens[local_step] - tokens[applied_at])
         _require(counters[1] <= MAX_TOKENS, "a push claims too many tokens")

@@ -73,6 +73,14 @@ def test_rounds_with_a_slower_learner_can_be_skipped(quorum) -> None:
     assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")
 
 
+@pytest.mark.release
+def test_a_day_of_frequent_stalls_can_be_skipped_although_a_few_pulls_find_no_copy() -> None:
+    model = FleetModel(chips=2.4e6, duration=86400.0)
+    outcome = simulate(model, RUN, mode="skip")
+    assert outcome.merging.dropped
+    assert outcome == simulate(model, RUN, mode="exact")
+
+
 def test_skip_mode_refuses_disturbed_rounds_with_the_reason() -> None:
     with pytest.raises(UsageError, match=r"^CONFIG_CONFLICT.*leaders die.*exact"):
         simulate(replace(CALM, failover_every=100.0), RUN, mode="skip")
