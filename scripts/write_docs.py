@@ -22,6 +22,7 @@ from decoupled_diloco.config.fields import (
 from decoupled_diloco.telemetry.metrics import BUILD_INFO
 from diloco_fleet.cli import diloco
 from diloco_fleet.local import settings as fleet_settings
+from diloco_fleet.local.command_argument import TakesCommand
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.report.text import markdown_table
 from learner_client import cli as learner
@@ -212,10 +213,12 @@ def _option_row(option: click.Option) -> tuple[str, str]:
 
 
 def _usage(name: str, command: click.Command) -> str:
-    words = [name, command.options_metavar or ""]
+    words = [name, "[OPTIONS]"]
     for argument in (x for x in command.params if isinstance(x, click.Argument)):
         word = argument.human_readable_name + ("..." if argument.nargs == -1 else "")
         words.append(argument.metavar or (word if argument.required else f"[{word}]"))
+    if isinstance(command, TakesCommand):
+        words.append("[-- COMMAND...]")
     return " ".join(words)
 
 

@@ -5,6 +5,7 @@ No test here depends on the wording, the headings or the order of a page.
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import tomllib
 from pathlib import Path
@@ -35,6 +36,15 @@ MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES if path.st
 
 def test_the_diagram_is_drawn_from_the_table():
     assert diagram() in MANUAL
+
+
+def test_a_name_that_links_to_a_module_is_defined_there():
+    """This covers the table from the paper's steps to the code, and the index of the API."""
+    links = re.findall(r"\[`([\w.]+)`\]\(\.\./([\w/]+)\.py\)", MANUAL)
+    assert links
+    for name, path in links:
+        module = path.replace("/", ".")
+        assert pkgutil.resolve_name(f"{module}:{name}").__module__ == module, name
 
 
 def test_test_files_named_in_the_documents_exist():
