@@ -26,13 +26,8 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.lineages import Key, Lineages, Span
-from diloco_fleet.simulation.relay_oracle import (
-    SiteSum,
-    SumOracle,
-    Weighted,
-    check_round,
-    unit_sizes,
-)
+from diloco_fleet.simulation.merge_oracle import check_round, unit_sizes
+from diloco_fleet.simulation.relay_oracle import SiteSum, SumOracle, Weighted
 from diloco_fleet.simulation.shard_oracle import ShardOracle
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -343,7 +338,11 @@ class Oracle:
     def _merge(
         self, global_step: int, before: FragmentState, accepted: list[_Accepted], damping: float
     ) -> Sum:
-        """Merges without the optimizers' classes, so that a fault in calling their hooks shows."""
+        """Merges without the optimizers' classes, so that a fault in calling their hooks shows.
+
+        The shipped `Accumulator` gives the exact bits that the leader must log, and `check_round`
+        holds them against the paper's formula.
+        """
         num_fragments = self._layout.num_fragments
         settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
         method = MergeMethod.AVERAGE if spec.role is Role.EMBEDDING else MergeMethod(settings.merge)
@@ -351,12 +350,14 @@ class Oracle:
         units = units_of(spec.pieces, Granularity(settings.granularity))
         total = Accumulator(units, method)
         sums: list[SiteSum] = []
+        pushes: list[Weighted] = []
         for push in accepted:
             if (site := push.site_sum) is not None:
                 assert self.may_sum, "a sum hides its pushes from the outer optimizer"
                 assert site.vector is not None, f"the sum of {site.keys} was never added"
                 if site not in sums:
                     sums.append(site)
+                    pushes += site.pushes
                     total.add(site.vector, site.weight, site.norms(units), len(site.pushes))
                 continue
             vector = push.vector
@@ -365,15 +366,15 @@ class Oracle:
                 vector = locally(correcting(vector, before.momentum, pieces, outer.momentum))
             gate = gate_at(push.age) if settings.outer_optimizer == "cgad" else 1.0
             total.add(vector, gate * push.weight)
-        if sums:
-            pushes = [Weighted(x.vector, x.weight) for x in accepted]
-            sizes = unit_sizes(spec, settings.granularity) if method is MergeMethod.RDA else []
-            check_round(total.result().dense(), pushes, sums, sizes)
+            pushes.append(Weighted(vector, gate * push.weight))
+        merged = total.result(damping)
+        sizes = unit_sizes(spec, settings.granularity) if method is MergeMethod.RDA else []
+        check_round(merged.dense() / np.float32(damping), pushes, sums, sizes)
         is_spared = spec.role is Role.EMBEDDING and global_step <= 3 * num_fragments
         if settings.outer_optimizer == "isoloco" and not is_spared:
             tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
-            return Sum(tiling.flattened(total.result(damping)))
-        return total.result(damping)
+            return Sum(tiling.flattened(merged))
+        return merged
 
     def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
         if self._settings.outer_optimizer != "cgad":

@@ -1,4 +1,4 @@
-"""The invariants of a site's sum. Its mathematics is repeated here in fp64, with NumPy alone."""
+"""The invariants of a site's sum. `merge_oracle` checks its values."""
 
 from __future__ import annotations
 
@@ -6,20 +6,15 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Units
-from decoupled_diloco.layout import Fragment, Range
+from decoupled_diloco.layout import Range
 from decoupled_diloco.v1 import types_pb2
 from synchronizer_server.core.events import PushKey
-
-_ROUNDING: Final = {"fp32": 0.0, "bf16": 2.0**-8, "int4": 1.01 / 14}
-"""By codec, the most that rounding changes an element, relative to the largest one."""
-_ARITHMETIC: Final = 1e-5
-"""The same for sums in fp32, relative to their terms."""
 
 
 class Weighted(NamedTuple):
@@ -94,64 +89,3 @@ class SumOracle:
         assert len(total.pushes) == len(total.keys), f"{key} holds a push that was not accepted"
         total.codec, total.vector = parts[0][0], np.concatenate([x for _, x in parts])
         return True
-
-
-def unit_sizes(fragment: Fragment, granularity: str) -> list[int]:
-    """Returns the number of elements in each unit of RDA."""
-    if granularity == "fragment":
-        return [fragment.num_elements]
-    counts = [(x, x.rows if granularity == "row" else 1) for x in fragment.pieces]
-    return [x.num_elements // count for x, count in counts for _ in range(count)]
-
-
-def check_round(
-    merged: Floats, pushes: Sequence[Weighted], sums: Sequence[SiteSum], rda_sizes: Sequence[int]
-) -> None:
-    """Checks that a round's merge is that of its pushes, but for one rounding of each sum.
-
-    Args:
-        merged: the undamped merge of the sums and the other pushes, fp32 [n].
-        pushes: all pushes of the round, also those in sums.
-        sums: its sums.
-        rda_sizes: the `unit_sizes`; empty for the weighted average.
-    """
-    is_rda, sizes = bool(rda_sizes), rda_sizes or [len(merged)]
-    starts = np.cumsum([0, *sizes[:-1]]).tolist()
-
-    def norms(vector: Floats | Doubles) -> Doubles:
-        """Returns the norm of each element's unit, fp64 [n]."""
-        squares = np.add.reduceat(np.square(vector, dtype=np.float64), starts)
-        return np.repeat(np.sqrt(squares), sizes)
-
-    def means(some: Sequence[Weighted]) -> tuple[Doubles, Doubles]:
-        """Returns the mean vector, of directions for RDA, and the mean of the norms."""
-        weights, lengths = [x.weight for x in some], [norms(x.vector) for x in some]
-        vectors = [
-            _over(x.vector, length) if is_rda else x.vector.astype(np.float64)
-            for x, length in zip(some, lengths, strict=True)
-        ]
-        return np.average(vectors, 0, weights), np.average(lengths, 0, weights)
-
-    # How far the roundings have moved the round's mean vector.
-    moved, weight = np.zeros(len(merged)), math.fsum(x.weight for x in pushes)
-    for total in sums:
-        assert total.vector is not None, f"the sum of {total.keys} was never added"
-        mean, length = means(total.pushes)
-        exact = mean * length if is_rda else mean
-        error = total.vector - exact
-        most = _ROUNDING[total.codec] * np.abs(exact).max() + _ARITHMETIC * length
-        assert (np.abs(error) <= most).all(), f"a relay has sent another sum than of {total.keys}"
-        moved += total.weight / weight * (_over(error, length) if is_rda else error)
-    mean, length = means(pushes)
-    error, most = merged - mean, norms(moved) + _ARITHMETIC * length
-    if is_rda:
-        # Scaling to unit length at most doubles a relative change. Without a direction, any holds.
-        extent = norms(mean)
-        error = (merged - _over(mean, extent) * length) * extent
-        most = 2 * length * (norms(moved) + _ARITHMETIC)
-    assert (norms(error) <= most).all(), "a round with sums is not the merge of its pushes"
-
-
-def _over(above: Floats | Doubles, below: Doubles) -> Doubles:
-    ratios: Doubles = np.divide(above, below, out=np.zeros_like(below), where=below > 0)
-    return ratios
