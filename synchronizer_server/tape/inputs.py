@@ -21,6 +21,8 @@ _VALUES: Final[dict[str, type]] = {
 } | {"Restored": Restored}
 """The only classes that `from_json` may construct."""
 
+_SCALARS: Final = frozenset({int, float, str, bool, type(None)})
+
 
 def to_json(value: object) -> str:
     """An event, a list of effects or a `Restored` as JSON; floats keep every bit."""
@@ -37,6 +39,8 @@ def from_json(text: str) -> object:
 
 
 def _plain(value: object) -> object:
+    if type(value) in _SCALARS:  # Most values are, and checks against abstract classes are slow.
+        return value
     if isinstance(value, Reason):
         return {"Reason": str(value)}
     if isinstance(value, bytes):
