@@ -99,7 +99,8 @@ def test_the_journal_records_every_step_with_its_loss_and_versions(monkeypatch, 
 
 
 SCRIPT = """
-import multiprocessing, os, signal, sys, time, torch
+import multiprocessing, os, signal, sys, time
+import torch
 from learner_client import Learner
 
 handled = []
@@ -128,10 +129,14 @@ with Learner(torch.nn.GRU(2, 2)) as learner:
         ("own handler", 0, {"SIGTERM"}),
     ],
 )
-def test_sigterm_leaves_the_fleet_and_still_terminates(monkeypatch, case, exit_code, reason):
+def test_sigterm_leaves_the_fleet_and_still_terminates(
+    monkeypatch, tmp_path, case, exit_code, reason
+):
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
     with served() as running:
         set_variables(monkeypatch, address=running.address, learner_id="a")
-        process = subprocess.run([sys.executable, "-c", SCRIPT, case], check=False, timeout=200)
+        process = subprocess.run([sys.executable, script, case], check=False, timeout=200)
     assert process.returncode == exit_code
     [leave] = running.service.leaves
     assert leave.reason in reason

@@ -20,6 +20,9 @@ SHIPPED = (*PACKAGES, "benchmarks", "scripts", "examples")
 MAX_FUNCTION_LINES = 60
 UNSAFE_MODULES = {"pickle", "_pickle", "cloudpickle", "dill", "shelve", "marshal", "joblib"}
 UNSAFE_CALLS = {"torch.load", "torch.save", "torch.jit.load", "yaml.load", "eval", "exec"}
+LAST_NAMES = {name.rpartition(".")[2] for name in (*UNSAFE_MODULES, *UNSAFE_CALLS, "allow_pickle")}
+UNSAFE_WORDS = re.compile(rf"\b({'|'.join(LAST_NAMES)})\b")
+"""A source without any of these need not be parsed."""
 POOLS = {"ProcessPoolExecutor", "InterpreterPoolExecutor", "Pool", "process_map"}
 PICKLING_IN_MULTIPROCESSING = {
     *("Process", "spawn", "start_processes", "get_context", "Manager"),
@@ -34,9 +37,17 @@ def files(*folders: str) -> list[Path]:
     return [path for path in found if "_pb2" not in path.name]
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ``ast.walk``, but leaves out expressions, which make up most of a tree."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
 def too_long(text: str) -> Iterator[str]:
     """Describes each function of one source that is too long. Constructors only wire."""
-    for node in ast.walk(parsed(text)):
+    for node in statements(parsed(text)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             num_lines = node.end_lineno - node.lineno + 1
             if num_lines > MAX_FUNCTION_LINES and node.name != "__init__":
@@ -45,6 +56,8 @@ def too_long(text: str) -> Iterator[str]:
 
 def unsafe(text: str) -> Iterator[str]:
     """Finds constructs in a source file that could execute data as code."""
+    if not UNSAFE_WORDS.search(text):
+        return
     for node in ast.walk(parsed(text)):
         if isinstance(node, ast.Import):
             names = {alias.name.partition(".")[0] for alias in node.names}
@@ -65,6 +78,8 @@ def unsafe(text: str) -> Iterator[str]:
 
 def process_pools(text: str) -> list[str]:
     """Finds process pools, and the other parts of multiprocessing that load pickles."""
+    if not any(word in text for word in (*POOLS, "multiprocessing")):
+        return []
     names = set()
     for node in ast.walk(parsed(text)):
         if isinstance(node, ast.alias):

@@ -103,7 +103,10 @@ async def test_aimed_draw_targets_one_rpc_until_it_is_covered() -> None:
 
 
 @pytest.mark.asyncio
-async def test_mutated_messages_to_shards_change_nothing_and_block_no_round() -> None:
+async def test_mutated_messages_to_shards_change_nothing_and_block_no_round(monkeypatch) -> None:
+    # Some calls wait out these limits for a partner that never comes.
+    monkeypatch.setattr("synchronizer_server.rpc.stripes.HELLO_S", 0.5)
+    monkeypatch.setattr("synchronizer_server.shards.session._DESCRIPTION_S", 0.5)
     counts = await fuzz_shards(messages=600, seed=1)
     assert counts.rounds == counts.batches > 0
     assert set(counts.messages) >= {"Control", "Push", "Read", "Watch", "Write"}

@@ -25,7 +25,8 @@ from tests.support.synchronizer.fake_learner import serving
 from tests.support.synchronizer.shard_kit import running
 
 pytestmark = pytest.mark.asyncio
-SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0)
+SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0, grace=False)
+"""With a grace window, a restarted leader would wait a heartbeat timeout for absent learners."""
 
 
 class Script:

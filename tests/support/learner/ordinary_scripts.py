@@ -185,7 +185,7 @@ def make_loader(recipe, first, step):
 
 
 def seed_all(seed):
-    torch.manual_seed(seed)
+    torch.default_generator.manual_seed(seed)  # torch.manual_seed formats a stack trace.
     random.seed(seed)
     np.random.seed(seed)
 

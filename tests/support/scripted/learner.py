@@ -26,16 +26,17 @@ from learner_client.checkpoint.training_state import (
 )
 from learner_client.train.model import Model, ModelConfig, build_model, token_loss
 from learner_client.transport import GrpcTransport
+from tests.support.learner.one_thread import TrainingThread
 
 SMALL_MODEL: Final = ModelConfig(
     vocab_size=32,
     sequence_length=16,
-    num_layers=2,
+    num_layers=1,
     hidden_size=16,
     num_heads=2,
     intermediate_size=32,
 )
-"""About 6000 parameters: an inner step takes milliseconds."""
+"""About 3000 parameters: an inner step takes milliseconds."""
 _SETTINGS: Final = RunSettings(num_fragments=6, sync_interval=6)
 
 
@@ -121,6 +122,7 @@ class ScriptedLearner(Process):
         super().__init__(environment.scheduler, f"learner-{index}-{life}")
         self.start()
         self._spec = spec
+        self._thread = TrainingThread()
         self.learner_id = f"learner-{index}"
         self._stack = contextlib.AsyncExitStack()
         self.line = Line(environment, self)
@@ -169,6 +171,10 @@ class ScriptedLearner(Process):
         batch = self._next_batch()
         if batch is None:
             return
+        with self._thread:
+            self._train_on(batch)
+
+    def _train_on(self, batch: torch.Tensor) -> None:
         loss = token_loss(self.model, batch[:, :-1], batch[:, 1:])
         self._optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]

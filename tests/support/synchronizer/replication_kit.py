@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import copy
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -71,11 +72,17 @@ def believes(claim: Claim) -> bool:
     return claim.run_id == SETTINGS.run_id and claim.is_signed_with(KEY)
 
 
-def drawn_state(fragment: int, term: int, global_step: int) -> FragmentState:
-    """Random vectors with a denormal, a negative zero and a huge value, fixed by the arguments."""
+@functools.lru_cache(maxsize=12)
+def _drawn_vectors(fragment: int, term: int, global_step: int) -> np.ndarray:
     generator = np.random.default_rng([fragment, term, global_step])
     drawn = generator.standard_normal((3, LAYOUT.fragments[fragment].num_elements), np.float32)
     drawn[:, 0] = [2.0**-149, -0.0, 1e38]
+    return drawn
+
+
+def drawn_state(fragment: int, term: int, global_step: int) -> FragmentState:
+    """Random vectors with a denormal, a negative zero and a huge value, fixed by the arguments."""
+    drawn = _drawn_vectors(fragment, term, global_step).copy()
     return FragmentState(published=drawn[0], residual=drawn[1], momentum=drawn[2])
 
 

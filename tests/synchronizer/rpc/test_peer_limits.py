@@ -136,14 +136,15 @@ async def test_streams_of_one_peer_share_its_message_rate() -> None:
     assert limits.enter("learner/a", Role.LEARNER).delay_s() > 0.0, "hanging up forgives nothing"
 
 
-async def test_throttles_of_idle_peers_are_forgotten() -> None:
+async def test_throttles_of_idle_peers_are_forgotten(monkeypatch) -> None:
+    monkeypatch.setattr("synchronizer_server.rpc.limits._MAX_REMEMBERED", 40)
     now = [0.0]
     limits = PeerLimits(PeerBounds(peer_message_rate=10.0), lambda: now[0])
-    for i in range(5000):
+    for i in range(50):
         limits.enter(f"learner/{i}", Role.LEARNER).delay_s(100.0)
         if i:
             limits.leave(f"learner/{i}")
-    assert len(limits._throttles) == 5000, "all of them have just talked"
+    assert len(limits._throttles) == 50, "all of them have just talked"
     now[0] = 60.0
     limits.enter("learner/new", Role.LEARNER)
     assert set(limits._throttles) == {"learner/0", "learner/new"}
