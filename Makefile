@@ -98,7 +98,7 @@ help:
 run: $(STAMP)
 	@$(BIN)/diloco run --pace $(PACE) $(ARGS)
 
-# At most two workers, because the tests start real processes. A file's tests stay together and in
+# Few workers, because the tests start real processes. A file's tests stay together and in
 # order. Files start in the order set by conftest.py, longest first.
 # Plugins are listed because TORCH=existing would also load those of the surrounding Python.
 PYTEST_ENV := OMP_NUM_THREADS=1 PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
@@ -107,6 +107,8 @@ PYTEST := -m pytest -p xdist -p asyncio -p timeout -p pytest_cov -p hypothesispy
 
 .PHONY: test test-fleets test-release-suite
 test: TIER := fast
+# A third worker keeps two cores busy while a test waits.
+test: PYTEST += -n 3
 test-fleets: TIER := integration
 test-release-suite: TIER := release
 test test-fleets test-release-suite: $(STAMP)

@@ -1,4 +1,4 @@
-"""What every test shares: tiers, order, a clean environment, one thread each, steady hypothesis."""
+"""What every test shares: plugins, the order of files, a clean environment and one thread each."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
-
-from tests.support.programs import MissingProgram
 
 pytest_plugins = [
+    "tests.support.tiers",
+    "tests.support.properties",
     "tests.support.file_times",
     "tests.support.forking.plugin",
     "tests.support.temporary_files",
@@ -29,22 +28,6 @@ gc.set_threshold(10_000)
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
-# Shared and slow machines: a deadline per example would assert wall time.
-settings.register_profile(
-    "explore",
-    derandomize=False,
-    deadline=None,
-    suppress_health_check=[HealthCheck.too_slow],
-    print_blob=True,
-)
-# The same code meets the same examples; `--hypothesis-profile explore` draws new ones.
-settings.register_profile("project", settings.get_profile("explore"), derandomize=True)
-settings.load_profile("project")
-
-
-TIERS = ("fast", "integration", "release")
-"""The tests of `make test`, of `make test-fleets` and of `make test-release-suite`."""
-
 FLEETS = ("tests/integration/", "tests/compatibility/")
 """Files that start many processes, and wait for them."""
 LONG = (
@@ -58,29 +41,8 @@ FLEETS_BEGIN_WITHIN = 0.7
 """The share of the other files among which the fleets are spread."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--tier", choices=TIERS, help="run only this tier, unless paths, -k or -m select the tests"
-    )
-
-
-def tier_of(item: pytest.Item) -> str:
-    """The slowest tier whose marker a test or its file has; ``fast`` if it has none."""
-    return next(
-        (tier for tier in ("release", "integration") if item.get_closest_marker(tier)), "fast"
-    )
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    option = config.option
-    if option.tier and not (option.file_or_dir or option.keyword or option.markexpr):
-        config.hook.pytest_deselected(items=[x for x in items if tier_of(x) != option.tier])
-        items[:] = [x for x in items if tier_of(x) == option.tier]
-    _sort_long_files_first(items)
-
-
-def _sort_long_files_first(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(tryfirst=True)  # after the tiers, and before a folder orders its own files
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the files so that the cores stay busy and the workers finish together.
 
     Long files come first, then those with many tests. Fleets are spread among them, because a fleet
@@ -99,23 +61,17 @@ def _sort_long_files_first(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(
-    item: pytest.Item, call: pytest.CallInfo[None]
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """CI runs the fast tests without optional programs, so it would always skip such a test."""
-    report = yield
-    if call.excinfo and call.excinfo.errisinstance(MissingProgram) and tier_of(item) == "fast":
-        report.outcome = "failed"
-        report.longrepr = f"mark this test `integration`: {call.excinfo.value}"
-    return report
-
-
-def pytest_collection_finish() -> None:
+def pytest_collection() -> Generator[None, object, object]:
     """Modules and tests are never garbage.
 
     A search through them would stop all threads for longer than the leases of some tests last.
     """
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

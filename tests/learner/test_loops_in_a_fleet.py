@@ -17,6 +17,7 @@ from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import descend, flat, loss_of, make_model, make_settings
 from tests.support.messages import raises
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
 SETTINGS = make_settings(num_learners=2, startup_wait_s=0.0, sync_interval=8)
@@ -95,7 +96,7 @@ async def test_another_set_of_frozen_weights_is_refused(first, change, message):
             await learner_of(fleet, "b", model).__aenter__()
 
 
-@pytest.mark.parametrize("mode", ["auto", "shared"])
+@pytest.mark.parametrize("mode", ["auto", *for_release("shared")])
 async def test_a_layer_that_is_unfrozen_later_is_merged_and_reaches_a_joiner(mode):
     model = partly_frozen()
     initial = flat(model[1])
@@ -150,7 +151,7 @@ def nan_step(model, optimizer):
     optimizer.step()
 
 
-@pytest.mark.parametrize("codec", ["bf16", "int4"])
+@pytest.mark.parametrize("codec", ["int4", *for_release("bf16")])
 async def test_a_learner_recovers_from_each_of_many_nan_steps(codec):
     model = make_model()
     optimizer = AdamW(model.parameters())
@@ -170,7 +171,8 @@ async def test_a_learner_recovers_from_each_of_many_nan_steps(codec):
     assert all(x.isfinite().all() for x in OptimizerState(model, optimizer).capture().values())
 
 
-async def test_a_learner_that_keeps_producing_nan_raises():
+async def test_a_learner_that_keeps_producing_nan_raises(monkeypatch):
+    monkeypatch.setattr("synchronizer_server.core.quarantine._FIRST_TIMEOUTS", 0.1)
     model = make_model()
     optimizer = AdamW(model.parameters())
     settings = make_settings(num_learners=1, heartbeat_interval_s=0.05, heartbeat_timeout_s=0.5)

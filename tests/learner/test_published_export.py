@@ -51,6 +51,7 @@ def run(tmp_path):
     made.store.close()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("strategy", ["layer", "tensor", "balanced", "sub-tensor"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 def test_export_equals_the_learners_model_bit_for_bit(tmp_path, strategy, dtype):

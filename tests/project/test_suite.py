@@ -37,3 +37,41 @@ def test_file_times_tell_waiting_from_the_work_of_a_child(tmp_path):
     assert num_tests == dict.fromkeys(bodies, 1)
     assert min(wall_s.values()) >= 0.3
     assert cpu_s["test_waits.py"] < 0.3 <= cpu_s["test_works.py"]
+
+
+TIERED = {
+    "test_mixed.py": """
+from hypothesis import given, settings, strategies
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("letter", ["a", "b", "c"])
+@pytest.mark.parametrize("number", [1, 2])
+def test_grid(letter, number): pass
+
+@pytest.mark.parametrize("size", [settings.default.max_examples])
+@given(strategies.none())
+def test_property(size, value): pass
+""",
+    "test_slow.py": "pytestmark = [pytest.mark.integration]\ndef test_slow(): pass",
+    "test_varied.py": """
+pytestmark = pytest.mark.parametrize("x", [0, pytest.param(1, marks=pytest.mark.release)])
+def test_varied(x): pass
+""",
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("tier", "names"),
+    [
+        ("fast", "grid[1-a] grid[1-c] grid[2-b] property[25] varied[0]"),
+        ("integration", "slow"),
+        ("release", "grid[1-b] grid[2-a] grid[2-c] property[100] varied[1]"),
+    ],
+)
+def test_the_tiers_together_run_every_case(tmp_path, tier, names):
+    for name, text in TIERED.items():
+        (tmp_path / name).write_text(f"import pytest\n{text}")
+    options = "-p", "tests.support.properties", f"--tier={tier}", "--collect-only", "-q"
+    lines = run_pytest(tmp_path, "tiers", *options)
+    assert [x.partition("::test_")[2] for x in lines if "::" in x] == names.split()

@@ -88,10 +88,12 @@ def test_encoding_and_decoding_equal_the_reference(c, layout):
                 assert ours == theirs, (flavor, length, source)
 
 
+@pytest.mark.each_value
 @each_format
-def test_sums_over_segments_equal_the_reference(c, layout):
-    rng = np.random.default_rng([1, *layout])
-    for length in LENGTHS:
+@pytest.mark.parametrize("first", range(3))
+def test_sums_over_segments_equal_the_reference(c, layout, first):
+    rng = np.random.default_rng([1, first, *layout])
+    for length in LENGTHS[first::3]:
         flavor, (start, stop) = pick(rng, ("normal", *FLAVORS)), random_range(rng, length)
         cuts = np.flatnonzero(rng.random(length) < pick(rng, (0, 0.003, 0.003, 0.05)))
         if length in (33, 257, 1025):
@@ -106,6 +108,7 @@ def test_sums_over_segments_equal_the_reference(c, layout):
         assert ours == theirs, (flavor, length)
 
 
+@pytest.mark.each_value
 @each_format
 @pytest.mark.parametrize(("kind", "num_floats"), [*((0, x) for x in (1, 2, 3, 4)), (1, 2)])
 def test_sums_that_begin_in_fp32_or_bf16_equal_the_reference(c, layout, kind, num_floats):
@@ -189,6 +192,7 @@ def test_digests_of_whole_slabs_equal_those_of_xxhash(c, layout, case):
             ]
 
 
+@pytest.mark.each_value
 @each_format
 @pytest.mark.parametrize("form", OPTIMIZERS)
 def test_the_outer_step_equals_the_reference(c, layout, form):

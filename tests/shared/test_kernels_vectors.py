@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
@@ -14,6 +14,7 @@ from decoupled_diloco.kernels import Sum, Term, Units, backend, bytes_of, refere
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
 from decoupled_diloco.values.versions import SLAB, copy_digest, digest_of_slabs
 from tests.support.kernels import native, randn
+from tests.support.properties import examples
 
 SIZES = [1, 1000, SLAB - 1001, 5, SLAB + 300, 77]
 """The third unit ends with a slab, and the fifth crosses into another."""
@@ -71,7 +72,7 @@ def test_a_sum_is_evaluated_in_fp32_from_left_to_right_with_a_factor_per_unit():
     assert total.norms() == pytest.approx([np.linalg.norm(x) for x in parts], rel=1e-12)
 
 
-@settings(max_examples=60)
+@examples(60)
 @given(
     st.integers(1, 3),
     st.one_of(st.integers(1, 50), st.sampled_from([4095, 4096, 8191, 8192, 8193, 20_000])),

@@ -6,12 +6,13 @@ import math
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.outer import FragmentState, OuterSettings, OuterStep
+from tests.support.properties import examples
 
 FP32 = get_codec("fp32")
 
@@ -26,7 +27,7 @@ def outer_step(x, b, d, optimizer):
     return torch.from_numpy(after.published + after.residual), torch.from_numpy(after.momentum)
 
 
-@settings(max_examples=60, deadline=None)
+@examples(60)
 @given(
     st.floats(0.01, 2.0),
     st.sampled_from([0.0, 0.4, 0.9, 0.99]),
@@ -49,7 +50,7 @@ def test_follows_torch_sgd(lr: float, momentum: float, nesterov: bool, seed: int
         torch.testing.assert_close(ours, theirs.detach(), rtol=1e-5, atol=1e-4)
 
 
-@settings(max_examples=60, deadline=None)
+@examples(60)
 @given(
     st.floats(0.01, 2.0),
     st.sampled_from([0.0, 0.4, 0.9]),

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from diloco_fleet.simulation.run import run_seed
+from diloco_fleet.simulation.run import SimulationOutcome, run_seed
 
 NUM_SEEDS = 2000
 NUM_BLOCKS = 40
 
 
 def check_block(block: int) -> None:
-    """Checks that no invariant breaks, and that there were faults and failovers to break one."""
+    """Runs and checks the seeds of one block."""
     size = NUM_SEEDS // NUM_BLOCKS
-    outcomes = [run_seed(seed) for seed in range(block * size, (block + 1) * size)]
+    check_outcomes([run_seed(seed) for seed in range(block * size, (block + 1) * size)])
+
+
+def check_outcomes(outcomes: list[SimulationOutcome]) -> None:
+    """Checks that there were faults and failovers that could have broken an invariant."""
+    size = len(outcomes)
     assert sum(x.num_rounds for x in outcomes) > 5 * size
     assert sum(x.num_terms for x in outcomes) > size, "hardly a failover"
     faults = sum(n for x in outcomes for k, n in x.counts.items() if "_at_" in k or "fault" in k)

@@ -155,7 +155,14 @@ def stepwise_goodput(learner: FleetModel, until_s: float, rng: random.Random) ->
     return useful / now
 
 
-@pytest.mark.parametrize(("num_chips", "days"), [(37_500.0, 4), (150_000.0, 2), (600_000.0, 1)])
+@pytest.mark.parametrize(
+    ("num_chips", "days"),
+    [
+        (600_000.0, 1),
+        pytest.param(150_000.0, 2, marks=pytest.mark.release),
+        pytest.param(37_500.0, 4, marks=pytest.mark.release),
+    ],
+)
 def test_goodput_is_that_of_a_count_step_by_step(num_chips: float, days: int) -> None:
     learner = model(chips=num_chips, duration=days * DAY_S, seed=5)
     expected = stepwise_goodput(learner, days * DAY_S, random.Random(5))

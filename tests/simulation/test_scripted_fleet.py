@@ -33,6 +33,7 @@ from tests.support.scripted.schedule import (
 )
 
 ROOT = Path(__file__).resolve().parents[2]
+RELEASE = pytest.mark.release
 
 
 def fleet_of(num_learners: int, seed: int = 5, **settings) -> FleetSpec:
@@ -135,9 +136,11 @@ def test_a_rough_schedule_keeps_the_invariants(rough):
     "changed",
     [
         pytest.param((replace(SPEC, seed=6), ROUGH), id="seed"),
-        pytest.param((replace(SPEC, learning_rate=3.1e-3), ROUGH), id="learning-rate"),
+        pytest.param(
+            (replace(SPEC, learning_rate=3.1e-3), ROUGH), id="learning-rate", marks=RELEASE
+        ),
         pytest.param((SPEC, (*ROUGH[:3], *TICK, ROUGH[3], *ROUGH[4:6], *ROUGH[6:])), id="order"),
-        pytest.param((SPEC, (*ROUGH, Step(learner=0))), id="one-more-step"),
+        pytest.param((SPEC, (*ROUGH, Step(learner=0))), id="one-more-step", marks=RELEASE),
     ],
 )
 def test_another_seed_or_another_schedule_gives_another_result(changed, rough):

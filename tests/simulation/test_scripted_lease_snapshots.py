@@ -29,6 +29,7 @@ from tests.support.scripted.schedule import (
     StopSynchronizer,
     TakeSnapshot,
 )
+from tests.support.tiers import for_release
 
 LENGTH = 90
 EVERYBODY = (0, 1, 2)
@@ -144,7 +145,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Played:
     return Played(spec(tmp_path_factory.mktemp("whole")), *JOIN, *ticks(10), *ticks(12))
 
 
-@pytest.mark.parametrize("later", [(0,), (9,), (1, 3)], ids=str)
+@pytest.mark.parametrize("later", [(1, 3), *for_release((0,), (9,))], ids=str)
 def test_a_fleet_killed_whole_and_resumed_trains_and_merges_each_sample_as_if_never_stopped(
     tmp_path: Path, whole: Played, later: tuple[int, ...]
 ) -> None:

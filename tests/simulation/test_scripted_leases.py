@@ -31,6 +31,7 @@ from tests.support.scripted.schedule import (
     StopSynchronizer,
     steady_schedule,
 )
+from tests.support.tiers import for_release
 
 LENGTH = 90
 SPEC = FleetSpec(
@@ -235,6 +236,7 @@ def test_a_learner_that_was_cut_off_too_long_gives_its_work_up_and_takes_other_d
     assert len_of(before, 0) == LENGTH
 
 
+@pytest.mark.release
 def test_a_rough_schedule_on_leased_data_is_the_same_every_time():
     schedule = (
         Join(learner=0), Join(learner=1), *ticks(8, 0, 1), Join(learner=2), *ticks(4, 0, 2, 1),
@@ -261,7 +263,7 @@ def test_learners_train_through_an_outage_of_many_leases():
     assert watched.records[-1].data.num_merged > len(times) * 35 // 47, "the outage's work counts"
 
 
-@pytest.mark.parametrize("dies_after", [3, 12, 20])
+@pytest.mark.parametrize("dies_after", [12, *for_release(3, 20)])
 def test_a_script_that_stops_after_one_epoch_trains_all_of_it_although_a_learner_dies(dies_after):
     spec = replace(SPEC, settings=replace(SPEC.settings, data_length=300))
     watched = Watched(spec).play(

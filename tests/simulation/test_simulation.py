@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import subprocess
 import sys
@@ -10,30 +11,39 @@ import pytest
 
 from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.run import profile_of, run_seed
-from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block
+from tests.simulation.simulation_mutants import CAUGHT_BY
+from tests.simulation.simulation_seeds import NUM_BLOCKS, check_block, check_outcomes
 from tests.support.outer_optimizers import outer_settings
+from tests.support.tiers import for_release
+
+outcome_of = functools.cache(run_seed)
 
 
-def test_no_invariant_is_broken_in_the_first_fifty_seeds() -> None:
-    check_block(0)
+def test_no_invariant_is_broken_in_a_seed_of_each_profile_or_one_that_catches_a_mutant() -> None:
+    first_seeds = {profile_of(seed): seed for seed in reversed(range(50))}
+    seeds = {*first_seeds.values(), *(x for x in CAUGHT_BY.values() if isinstance(x, int))}
+    check_outcomes([outcome_of(seed, has_shards=False) for seed in sorted(seeds)])
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("block", range(2, NUM_BLOCKS, 2))
+@pytest.mark.parametrize("block", range(0, NUM_BLOCKS, 2))
 def test_no_invariant_is_broken_in_even_blocks(block: int) -> None:
     check_block(block)
 
 
-@pytest.mark.parametrize("has_shards", [False, pytest.param(True, marks=pytest.mark.release)])
-def test_the_command_repeats_a_seed_exactly_in_another_process(has_shards: bool) -> None:
+@pytest.mark.parametrize("has_shards", [False, *for_release(True)])
+@pytest.mark.parametrize("count", [1, *for_release(4)])
+def test_the_command_repeats_a_seed_exactly_in_another_process(
+    has_shards: bool, count: int
+) -> None:
     """Neither memory addresses nor the hashes of strings may affect the order of events."""
-    seeds = [seed for seed in range(20) if profile_of(seed) is Profile.MULTI][:4]
+    seeds = [seed for seed in range(20) if profile_of(seed) is Profile.MULTI][:count]
     command = [sys.executable, "-m", "diloco_fleet.simulation", *map(str, seeds)]
     command += ["--shards"] * has_shards
     environment = {**os.environ, "PYTHONHASHSEED": "7"}
     result = subprocess.run(command, capture_output=True, text=True, check=True, env=environment)
     assert result.stdout.splitlines() == [
-        str(run_seed(seed, has_shards=has_shards)) for seed in seeds
+        str(outcome_of(seed, has_shards=has_shards)) for seed in seeds
     ]
     assert result.stderr == ""
 
@@ -53,6 +63,10 @@ def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> 
     "optimizer",
     ["isoloco", "cgad", *(pytest.param(x, marks=pytest.mark.release) for x in ("sgd", "heloco"))],
 )
-def test_other_outer_optimizers_hold_across_failovers(optimizer: str) -> None:
-    outcomes = [run_seed(seed, **outer_settings(optimizer)) for seed in range(8)]
-    assert sum(outcome.num_terms - 1 for outcome in outcomes) >= 3
+@pytest.mark.parametrize("min_seeds", [1, *for_release(8)])
+def test_other_outer_optimizers_hold_across_failovers(optimizer: str, min_seeds: int) -> None:
+    num_failovers = 0
+    for seed in range(8):
+        if seed < min_seeds or num_failovers < 3:
+            num_failovers += run_seed(seed, **outer_settings(optimizer)).num_terms - 1
+    assert num_failovers >= 3

@@ -129,6 +129,7 @@ def test_a_term_is_not_served_before_the_lease_store_confirms_the_in_sync_set(se
         check_takes_over(fleet, standby)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("role", ["leader", "standby"])
 @pytest.mark.parametrize("fault", ["kill", "full disk"])
 @pytest.mark.parametrize("point", around(*WRITES))

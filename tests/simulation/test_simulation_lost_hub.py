@@ -6,24 +6,41 @@ is merged twice, and only rounds that the hub merged after the fork are lost.
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 
 import pytest
 
-from diloco_fleet.simulation.run import run_seed
+from diloco_fleet.simulation.run import SimulationOutcome, run_seed
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(14), pytest.param(range(14, 200), marks=pytest.mark.release)], ids=str
-)
-def test_one_lineage_remains_and_only_rounds_after_the_fork_are_lost(seeds: range) -> None:
-    outcomes = [run_seed(seed, is_hub_lost=True) for seed in seeds]
+@functools.cache
+def outcome_of(seed: int) -> SimulationOutcome:
+    return run_seed(seed, is_hub_lost=True)
+
+
+def check_seeds(seeds: range) -> set[str]:
+    """Runs the seeds, and returns the cases that none of them has reached."""
+    outcomes = [outcome_of(seed) for seed in seeds]
     counts = sum((outcome.counts for outcome in outcomes), Counter())
     assert counts["promoted"] + counts["operator_gave_up"] >= len(seeds)
-    assert 0 < sum(outcome.rounds_lost > 0 for outcome in outcomes) < len(seeds)
-    for kind in ("lease_store", "synchronizers", "learners"):
-        assert counts[f"healed_first_{kind}"], f"the links of {kind} never healed first"
+    counts.update("rounds lost" if x.rounds_lost else "no round lost" for x in outcomes)
+    orders = (f"healed_first_{kind}" for kind in ("lease_store", "synchronizers", "learners"))
+    return {"rounds lost", "no round lost", *orders} - set(counts)
+
+
+def test_one_lineage_remains_and_only_rounds_after_the_fork_are_lost() -> None:
+    """Stops at the first seed with which every case has been reached."""
+    for num_seeds in range(1, 15):
+        if not (missing := check_seeds(range(num_seeds))):
+            break
+    assert not missing
+
+
+@pytest.mark.release
+def test_one_lineage_remains_in_many_seeds() -> None:
+    assert not check_seeds(range(200))
 
 
 def test_a_seed_repeats_its_run() -> None:
-    assert run_seed(3, is_hub_lost=True) == run_seed(3, is_hub_lost=True)
+    assert outcome_of(0) == run_seed(0, is_hub_lost=True)

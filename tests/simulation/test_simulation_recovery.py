@@ -8,17 +8,28 @@ import pytest
 
 from tests.simulation.recovery_faults import run_recovery_seed
 
-BLOCKS = [pytest.param(range(x, x + 50), marks=pytest.mark.release) for x in range(10, 210, 50)]
+EVENTS = ("recovered_from_peer", "checkpoints_in_snapshots", "snapshots_restored", "resumed")
 
 
-@pytest.mark.parametrize("seeds", [range(10), *BLOCKS], ids=str)
-def test_no_invariant_is_broken(seeds, tmp_path):
+def too_rare(counts: Counter[str], least: int) -> list[str]:
+    rare = [event for event in EVENTS if counts[event] < least]
+    if not any("_at_Recover" in name for name in counts):
+        rare.append("a fault during a recovery")
+    return rare
+
+
+def test_no_invariant_is_broken(tmp_path):
+    """Stops at the first seed with which every event has occurred twice."""
+    counts = Counter()
+    for seed in range(10):
+        counts += run_recovery_seed(seed, tmp_path / str(seed))
+        if not too_rare(counts, 2):
+            break
+    assert not too_rare(counts, 2)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seeds", [range(x, x + 42) for x in range(0, 210, 42)], ids=str)
+def test_no_invariant_is_broken_in_many_seeds(seeds, tmp_path):
     counts = sum((run_recovery_seed(seed, tmp_path / str(seed)) for seed in seeds), Counter())
-    for event in (
-        "recovered_from_peer",
-        "checkpoints_in_snapshots",
-        "snapshots_restored",
-        "resumed",
-    ):
-        assert counts[event] >= len(seeds) // 5, f"hardly any {event}"
-    assert any("_at_Recover" in name for name in counts), "no fault hit a recovery"
+    assert not too_rare(counts, len(seeds) // 5)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
+from collections import defaultdict
 from unittest import mock
 
 import pytest
@@ -46,9 +47,11 @@ from synchronizer_server.tape.frames import PREAMBLE, Framer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.recording import BURST_BYTES, TapeOptions
 from tests.support.learner.memory_transport import InMemoryTransport
+from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.messages import raises
 from tests.support.outer_optimizers import outer_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.tiers import for_release
 
 
 class Toy:
@@ -80,6 +83,7 @@ class Bench:
 
     def __init__(self, stack):
         self.stack, self.now, self.toys, self.learners = stack, 0.0, {}, {}
+        self.threads = defaultdict(TrainingThread)
 
     async def start(self, folder, is_full, **run):
         outside = Resources(
@@ -111,14 +115,17 @@ class Bench:
         toy.data.manual_seed(seed)
         learner.trace.shard(learner.shard, seed)
 
+    def step(self, name):
+        learner = self.learners[name]
+        with self.threads[learner]:
+            learner.step(num_tokens=self.toys[name].step(learner.global_step))
+
     async def run(self, num_ticks, names="abc"):
         for _ in range(num_ticks):
             for name in names:
-                learner = self.learners[name]
-                learner.step(num_tokens=self.toys[name].step(learner.global_step))
+                self.step(name)
             for _ in range(2):
-                for _ in range(150):
-                    await asyncio.sleep(0)
+                await run_ready_tasks()
                 self.now += 0.05
                 self.engine.handle(ev.Tick())
 
@@ -230,9 +237,8 @@ def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, 
             # As in an outage, only the checkpoint records the last steps.
             bench.learners["c"].trace.to_send = lambda: None
             for _ in range(3):
-                last = bench.learners["c"]
-                last.step(num_tokens=bench.toys["c"].step(last.global_step))
-            await last.aclose()
+                bench.step("c")
+            await bench.learners["c"].aclose()
             await bench.run(12, "a" + peers)
             await start(bench, name, 6, checkpoints=tmp_path / "kept")
             await bench.run(8, ["a", name, *peers])
@@ -266,7 +272,7 @@ def test_error_feedback_is_replayed_across_a_rollback(tmp_path):
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, error_feedback=False))
 
 
-@pytest.mark.parametrize("optimizer", ["sgd", "heloco", "isoloco", "cgad"])
+@pytest.mark.parametrize("optimizer", ["heloco", "cgad", *for_release("sgd", "isoloco")])
 def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
     tmp_path, optimizer
 ):
@@ -276,7 +282,7 @@ def test_other_outer_optimizers_are_replayed_across_stale_pushes_and_a_rollback(
         replay(tape, Toy, settings=dataclasses.replace(tape.settings, outer_optimizer="nesterov"))
 
 
-@pytest.mark.parametrize("codec_down", ["bf16", "int4"])
+@pytest.mark.parametrize("codec_down", ["int4", *for_release("bf16")])
 @pytest.mark.asyncio
 async def test_rebases_over_one_and_several_versions_are_replayed(tmp_path, codec_down):
     """The shift is the newest update for the first kind, and a difference for the second."""
@@ -425,12 +431,14 @@ def test_unwanted_trace_is_not_sent_and_stays_bounded():
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
+@pytest.mark.parametrize(
+    "optimizer", ["sgd", "isoloco", *for_release("nesterov", "heloco", "cgad")]
+)
 async def test_rounds_after_an_outage_are_damped_and_replay_from_tape_and_log(tmp_path, optimizer):
     async with bench_in(tmp_path, is_full=True, **outer_settings(optimizer)) as bench:
         await bench.run(8)
-        for name, learner in [*bench.learners.items()] * 32:  # the event loop stands still
-            learner.step(num_tokens=bench.toys[name].step(learner.global_step))
+        for name in "abc" * 32:  # the event loop stands still
+            bench.step(name)
         await bench.run(10)
         _, logged = bench.engine.deps.committer.store.load()
     tape = Tape(tmp_path)
@@ -451,7 +459,9 @@ def published_weight(bench):
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
+@pytest.mark.parametrize(
+    "optimizer", ["nesterov", *for_release("sgd", "heloco", "isoloco", "cgad")]
+)
 async def test_layer_frozen_in_mid_run_stops_and_replays_from_tape_and_log(tmp_path, optimizer):
     def step(toy, global_step, step=Toy.step):
         toy.model[1].requires_grad_(not 8 <= global_step < 32)

@@ -77,6 +77,7 @@ def started(folder, model=None, **options):
         yield learner, lambda: descend(model, optimizer)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("scheme", ["", "file://"])
 @pytest.mark.parametrize("steps_scheduler", [False, True])
 def test_restarts_change_no_bit(tmp_path, scheme, steps_scheduler):

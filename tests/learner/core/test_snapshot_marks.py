@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from hypothesis import given
-from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.snapshots import SnapshotMarks
+from tests.support.properties import examples
 
 
 def marks(term: int = 3, cut: int = 0) -> SnapshotMarks:
@@ -97,7 +97,7 @@ STEPS = st.lists(
 )
 
 
-@hypothesis_settings(max_examples=200, deadline=None)
+@examples(200)
 @given(STEPS)
 def test_undoing_acceptances_is_as_if_nothing_had_been_accepted_since_the_last_update(steps):
     ours, never = Counters(3), Counters(3)

@@ -53,6 +53,7 @@ def train(change, at, *, is_hooked=True, **options):
     return warnings, torch.equal(flat(model), published)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("is_hooked", [True, False])
 @pytest.mark.parametrize("at", [[0], [5], [0, 40], [3, 4]])
 @pytest.mark.parametrize("change", [load, copy_data, assign_data])
@@ -144,6 +145,7 @@ class Script:
         return False
 
 
+@pytest.mark.each_value
 @pytest.mark.asyncio
 @pytest.mark.parametrize("saved_at", [0, 3, 150])
 @pytest.mark.parametrize(
@@ -200,6 +202,7 @@ def reset_a_layer(model, first):
     model[3].load_state_dict({"weight": first["3.weight"], "bias": first["3.bias"]})
 
 
+@pytest.mark.each_value
 @pytest.mark.asyncio
 @pytest.mark.parametrize("spacing", [1, 40])
 @pytest.mark.parametrize("change", [renormalize, prune, rewind_and_prune, reset_a_layer])

@@ -75,6 +75,7 @@ class HiddenCopy:
         weight.copy_(self.copy)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("is_hooked", [True, False])
 @pytest.mark.parametrize(("kind", "interval"), [("adam", 4), ("sgd", 8)])
 @pytest.mark.parametrize("name", CONSTRAINTS)

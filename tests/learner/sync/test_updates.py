@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES, codec_names, get_codec, payload_digest
@@ -14,6 +14,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Version, digest_of
 from learner_client.model.buffer_pool import BufferPool
 from learner_client.sync.updates import StagedUpdate, UpdateStager, apply_update
+from tests.support.properties import examples
 
 LAYOUT = build_layout(
     [TensorSpec(name=f"t{i}", shape=(i + 2, 3), dtype="float32") for i in range(4)],
@@ -118,7 +119,7 @@ def test_chunks_out_of_place_are_refused():
         stager.header(header)
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(
     st.lists(
         st.builds(

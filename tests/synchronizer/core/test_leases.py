@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError
@@ -19,6 +19,7 @@ from synchronizer_server.core.data.records import (
     check_data,
 )
 from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
+from tests.support.properties import examples
 
 
 def settle(data_leases: DataLeases, *steps: int) -> tuple[DataRange, ...]:
@@ -337,7 +338,7 @@ class Reference:
                 assert waiting[epoch, i] + self.merged[epoch, i] == 1, "skipped, or there twice"
 
 
-@settings(max_examples=300, deadline=None)
+@examples(300)
 @given(st.integers(0, 2**32))
 def test_no_sample_is_merged_twice_or_skipped_whatever_happens(seed):
     world = Reference(seed)
@@ -354,4 +355,6 @@ def test_random_runs_cover_epoch_ends_returned_samples_and_restarts():
         closed += world.data_leases.record.epoch
         returned += world.data_leases.record.num_returned
         restarts += world.term - 1
+        if min(closed, returned, restarts) > 20:
+            break
     assert min(closed, returned, restarts) > 20

@@ -41,6 +41,7 @@ def faulty(loss, *, learners=(0,), until=math.inf):
     return lambda i, t: loss if i in learners and FAULT <= t < until else curve(t)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("num_learners", [2, 4, 70])
 @pytest.mark.parametrize("loss", [3.6, 41.0, 1.7e308])
 def test_faulty_learner_is_convicted_within_a_sync_interval(loss, num_learners):

@@ -6,7 +6,6 @@ import re
 
 import pytest
 from hypothesis import given
-from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from decoupled_diloco.values.versions import Incarnation
@@ -16,6 +15,7 @@ from synchronizer_server.core.rules import Rules
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from tests.support.core.script import ACTIONS, Script, only, settings
 from tests.support.messages import mentions
+from tests.support.properties import examples
 
 NAMES = ("a", "b", "c")
 
@@ -238,7 +238,7 @@ STEPS = st.lists(
 )  # fmt: skip
 
 
-@hypothesis_settings(max_examples=60, deadline=None)
+@examples(60)
 @given(STEPS)
 def test_whatever_happens_every_learner_live_at_the_cut_is_in_it_or_left_out_and_it_ends_once(
     steps,

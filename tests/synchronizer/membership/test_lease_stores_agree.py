@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError
@@ -19,6 +19,7 @@ from synchronizer_server.membership import (
     Member,
     Membership,
 )
+from tests.support.properties import examples
 from tests.support.synchronizer.lease_stores import (
     InMemoryBackend,
     LeaseStoreFixture,
@@ -115,7 +116,7 @@ async def answers(lease_store: LeaseStoreFixture, script: list[tuple[Any, ...]])
 
 
 @pytest.mark.redis
-@settings(max_examples=100)
+@examples(100)
 @given(script=st.lists(steps, max_size=25))
 def test_both_lease_stores_answer_alike(redis_server: RedisServer, script: list[Any]) -> None:
     async def both() -> tuple[list[Any], list[Any]]:
@@ -130,7 +131,7 @@ def test_both_lease_stores_answer_alike(redis_server: RedisServer, script: list[
     assert in_redis == in_memory
 
 
-@settings(max_examples=200)
+@examples(200)
 @given(script=st.lists(steps, max_size=25))
 def test_a_term_is_taken_once_and_never_goes_back(script: list[Any]) -> None:
     """Unless the store is emptied, its term only rises and no term has two holders."""

@@ -8,7 +8,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
@@ -17,6 +17,7 @@ from decoupled_diloco.layout import Piece
 from synchronizer_server.merge import accumulate
 from synchronizer_server.merge.accumulate import Accumulator, MergeMethod
 from synchronizer_server.merge.units import Granularity, units_of
+from tests.support.properties import examples
 
 SHAPES = [(4, 5), (7,), (), (3, 2, 2), (1, 6)]
 PIECES = [
@@ -89,7 +90,7 @@ def random_vectors(count: int, seed: int = 0) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize(("method", "granularity"), METHODS)
-@settings(max_examples=80, deadline=None)
+@examples(80)
 @given(
     st.lists(st.floats(1e-3, 1e14), min_size=1, max_size=6),
     st.floats(-6, 6),

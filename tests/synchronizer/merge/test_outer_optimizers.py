@@ -6,7 +6,7 @@ import json
 
 import pytest
 import torch
-from hypothesis import assume, example, given, settings
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import get_codec
@@ -22,6 +22,7 @@ from decoupled_diloco.values.versions import SLAB, Version
 from synchronizer_server.fragments.merger import Merger, difference
 from synchronizer_server.replication.messages import run_message
 from tests.support.messages import raises
+from tests.support.properties import examples
 from tests.support.synchronizer.replication_kit import DESCRIPTION, claim_of
 
 SCALES = st.sampled_from([0.0, 1e-12, 1e-4, 0.3, 1.0, 50.0, 1e25])
@@ -69,7 +70,7 @@ def test_the_correction_is_the_formula_and_neither_lengthens_nor_turns_away(c, s
 
 
 @pytest.mark.parametrize("optimizer", [x for x in OUTER_OPTIMIZERS if x != "cgad"])
-@settings(max_examples=20)
+@examples(20)
 @given(rate=st.floats(0.1, 1.5), mu=MOMENTA, seed=st.integers(0, 999), size=st.integers(8, 40))
 @example(rate=0.7, mu=0.9, seed=1, size=SLAB + 5)
 def test_rounds_of_fresh_and_stale_pushes_follow_the_formulas(optimizer, rate, mu, seed, size):

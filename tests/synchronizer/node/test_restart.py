@@ -72,6 +72,7 @@ def states_of(fleet: Fleet) -> list[bytes]:
     return [t.tobytes() for t in vectors]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("drain", [True, False], ids=["drained", "crashed"])
 @pytest.mark.parametrize("optimizer", ["nesterov", "sgd", "heloco", "isoloco", "cgad"])
 async def test_a_restart_in_the_middle_changes_no_bit(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.codecs import CHUNK_BYTES, payload_digest
@@ -25,6 +25,7 @@ from synchronizer_server.replication.messages import (
 from synchronizer_server.replication.staging import RecordStager, Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from tests.support.messages import raises
+from tests.support.properties import examples
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
@@ -59,7 +60,7 @@ def stage(messages: Iterable[pb.ReplicateResponse]) -> list[Transfer]:
 
 
 @pytest.mark.parametrize("codec", ["fp32", "fp32+zstd"])
-@settings(max_examples=15)
+@examples(15)
 @given(which=st.sets(st.integers(0, LAYOUT.num_fragments - 1)))
 def test_records_survive_the_wire_bit_for_bit(codec: str, which: set[int]) -> None:
     lineage = Lineage()
@@ -316,7 +317,7 @@ def test_invalid_log_entries_are_refused(
     assert caught.value.reason is reason
 
 
-@settings(max_examples=50)
+@examples(50)
 @given(st.data())
 def test_damage_anywhere_is_refused_or_harmless(data: st.DataObject) -> None:
     """Messages lost, doubled or swapped never make another record of what was sent."""

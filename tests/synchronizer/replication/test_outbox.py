@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -12,6 +12,7 @@ from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.outbox import MAX_RECORDS, Outbox
 from synchronizer_server.store import MemoryStore, RoundStore
+from tests.support.properties import examples
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     LAYOUT,
@@ -90,7 +91,7 @@ class Pair:
                 self.outbox = self.connect()
 
 
-@settings(max_examples=30)
+@examples(30)
 @given(held=FIRST_HELD, steps=STEPS)
 def test_any_sequence_ends_with_the_leaders_cut(held: str, steps: list[str]) -> None:
     """The store checks every record that it gets, so nothing was left out on the way either."""

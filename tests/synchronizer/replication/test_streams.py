@@ -54,6 +54,7 @@ def started(store: RoundStore, what: str, lineage: Lineage) -> RoundStore:
     return store
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("what", ["empty", "behind", "equal", "divergent"])
 @pytest.mark.parametrize("kind", ["memory", "disk"])
 async def test_a_standby_catches_up_and_keeps_up(what: str, kind: str, tmp_path: Path) -> None:

@@ -108,6 +108,7 @@ def test_a_crash_at_any_file_operation_leaves_the_record_before_or_after(
     assert (crashes > 0) == (operation != "mkdir" or scenario != "round")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
 @pytest.mark.parametrize("operation", ["replace", "fsync"])
 @pytest.mark.parametrize("scenario", ["seed", "round", "takeover"])

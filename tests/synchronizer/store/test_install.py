@@ -8,13 +8,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore, MemoryStore, RoundStore
+from tests.support.properties import examples
 from tests.support.synchronizer.store_faults import open_disk
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of
 from tests.support.synchronizer.store_scenario import (
@@ -247,7 +248,7 @@ def play(store: RoundStore, restart: Callable[[], RoundStore], steps: list[str])
         assert_holds(store, held)
 
 
-@settings(max_examples=60)
+@examples(60)
 @given(steps=STEPS)
 def test_any_sequence_of_leading_and_following_keeps_the_newest_cut(
     tmp_path_factory, steps: list[str]

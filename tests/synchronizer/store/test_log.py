@@ -52,6 +52,7 @@ def checkpoints(store):
     return [log.checkpoint.global_step for log in store.cut().logs]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("every", [1, 4, 1000])
 def test_replay_is_bit_exact_while_codecs_and_optimizers_change(make, every):
     store, _ = make(checkpoint_every=every)

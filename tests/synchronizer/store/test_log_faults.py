@@ -38,6 +38,7 @@ def assert_continues(path, durability, allowed):
     assert not list(path.glob("*/term-00000001/*"))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", ["replace", "fsync", "unlink"])
 @pytest.mark.parametrize("durability", ["disk", "async"])
@@ -60,6 +61,7 @@ def test_crash_at_any_file_operation_keeps_every_published_round(
     assert not list((tmp_path / str(at)).rglob("fragment-0002-0000000000.*")), "it was replaced"
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO], ids=["full", "broken"])
 @pytest.mark.parametrize("operation", ["replace", "fsync", "unlink"])
 @pytest.mark.parametrize("durability", ["disk", "async"])
