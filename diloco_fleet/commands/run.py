@@ -71,8 +71,8 @@ from diloco_fleet.view.live import pages_line
 from diloco_fleet.view.screen import Screen, open_screen
 
 _MAIN_OPTIONS = (
-    *("num_learners", "total_tokens", "total_global_steps", "run_id", "resume", "config"),
-    *("integration", "device", "sync_interval", "codec_up", "standby", "preset", "data"),
+    *("num_learners", "total_global_steps", "total_tokens", "run_id", "resume", "config"),
+    *("integration", "device", "sync_interval", "codec_up", "standby", "data"),
 )
 
 

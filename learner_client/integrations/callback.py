@@ -169,13 +169,16 @@ class LearnerCallback:
         self.while_joined.enter_context(learner)
         self._learner = learner
         self.figures = Figures(self._learner)
-        run = self._learner.settings
+        self._begin_progress()
+
+    def _begin_progress(self) -> None:
+        run = self.learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.
-        self._round_steps = run.sync_interval / len(self._learner.status.versions)
+        self._round_steps = run.sync_interval / len(self.learner.status.versions)
         self.run_steps = run.total_global_steps * self._round_steps
         self._max_steps = math.inf
         self._has_warned_of_limit = False
-        self._global_step = self._learner.global_step
+        self._global_step = self.learner.global_step
         self.fleet_steps = self._global_step * self._round_steps
         self._followers: list[Callable[[float], None]] = []
         self._fit_run()

@@ -8,6 +8,7 @@ from typing import Final
 from decoupled_diloco.settings import RunSettings
 
 _RATE_SYNCS: Final = 4
+_MOST_WHILE_WAITING: Final = 0.02
 
 
 class RunLength:
@@ -48,6 +49,10 @@ class RunLength:
         self._note_backlog(num_tokens, num_fragments)
         self.last_step = max(global_step, self._earliest_end)
         return self.last_step
+
+    def may_wait(self, num_tokens: int) -> bool:
+        """Whether a round may still wait for late learners, while others use up the tokens."""
+        return not 0 < _MOST_WHILE_WAITING * self._total_tokens <= num_tokens - self.num_tokens
 
     def seconds_left(self, num_tokens: int, now: float) -> float | None:
         """Returns the time until ``total_tokens`` at the recent rate; None if either is unknown."""

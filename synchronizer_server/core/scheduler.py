@@ -247,7 +247,8 @@ class Scheduler:
 
     def _try_end_grace(self, round_: Round, now: float) -> bool:
         everybody = not self._is_any_absent(round_) and not self.missing_at_start(round_)
-        if not everybody and now < round_.grace_until:
+        may_wait = not round_.startup or self.state.length.may_wait(self.state.num_tokens)
+        if not everybody and may_wait and now < round_.grace_until:
             return False
         if not self._quorum_is_there(round_):
             # A learner was lost in the grace window. Pull only once there is a quorum again.

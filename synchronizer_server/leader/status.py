@@ -9,6 +9,7 @@ from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
+from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
 from synchronizer_server.core.state import CoreState
@@ -30,7 +31,6 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
     state = engine.core.state
     now = engine.deps.clock()
     learners = sorted(state.roster, key=lambda x: x.learner_id)
-    pace = state.pace
     positions = state.data.positions() if state.data is not None else {}
     versions = engine.updates.versions()
     published = [v.global_step for v in versions]
@@ -62,12 +62,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
             for x in learners
         ],
         versions=held_to(dict(enumerate(versions))),
-        pace=pb.PaceStatus(
-            step_seconds=pace.step_s or 0.0,
-            quorum_seconds=pace.quorum_s or 0.0,
-            sync_seconds=pace.sync_s or 0.0,
-            grace_seconds=pace.grace_s(),
-        ),
+        pace=_pace(state.pace),
         totals=engine.totals.to_message(state.account.num_merged),
         uptime_seconds=now - engine.started_at,
         snapshot=engine.snapshots.status(),
@@ -80,6 +75,15 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         newest_protocol_version=ours().newest_on_wire,
         warnings=engine.deps.warnings.to_messages(),
         sites=_sites(engine),
+    )
+
+
+def _pace(pace: Pace) -> pb.PaceStatus:
+    return pb.PaceStatus(
+        step_seconds=pace.step_s or 0.0,
+        quorum_seconds=pace.quorum_s or 0.0,
+        sync_seconds=pace.sync_s or 0.0,
+        grace_seconds=pace.grace_s(),
     )
 
 

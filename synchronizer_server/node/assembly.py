@@ -148,11 +148,7 @@ async def assemble(
         # Off the event loop, which must renew the lease while a large layout is built.
         layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
         settings = settings.resolved(layout.strategy)
-        description = await runner.submit(store.read_run)
-        loaded = with_own_data(loaded[0], description, settings), loaded[1]
-        _check_data(loaded[0], settings)
-        restored = restored_from(loaded[0], await _read_back(membership), settings.quorum)
-        restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
+        loaded, restored = await _resume(loaded, settings, resources)
     claim = claim or _lone_claim(settings, store)
     deps = Dependencies(
         settings=settings,
@@ -176,6 +172,18 @@ async def assemble(
         deps.tape = TapeSession(resources.tape, deps.core.state, restored, runner)
     engine = Engine(deps, layout)
     return await _begin_serving(engine, resources, loaded, before_serving)
+
+
+async def _resume(
+    loaded: Loaded, settings: RunSettings, resources: Resources
+) -> tuple[Loaded, Restored]:
+    """Returns the store's state as this run continues it, and the core's part of that."""
+    description = await resources.store_runner.submit(resources.store.read_run)
+    record = with_own_data(loaded[0], description, settings)
+    _check_data(record, settings)
+    restored = restored_from(record, await _read_back(resources.membership), settings.quorum)
+    restored = dataclasses.replace(restored, inherited_tokens=inherited_tokens(description))
+    return (record, loaded[1]), restored
 
 
 async def _begin_serving(

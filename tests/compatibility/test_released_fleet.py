@@ -124,3 +124,21 @@ def test_shipped_trainers_of_both_versions_train_one_model(
     replayed = TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)
     assert f"to global step {GLOBAL_STEPS}:" in replayed
     assert "bit-identical" in replayed
+
+
+@pytest.mark.release
+def test_a_released_script_trains_and_stops_in_a_run_with_total_tokens(sources, tmp_path):
+    length = 'total_tokens = "20k"\nweighting = "tokens"'
+    run = prepare(TODAY, tmp_path, SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", length))
+    with contextlib.ExitStack() as stack:
+        address, _ = stack.enter_context(stored.serving(TODAY, run))
+        script = ("tests.compatibility.own_loop", address)
+        for learner in [
+            stack.enter_context(sources[x].start(*script, x, log=run / x)) for x in VERSIONS
+        ]:
+            learner.finish()
+    for name in VERSIONS:
+        result = json.loads((run / f"{name}.json").read_text())
+        assert result["loss_after"] < result["loss_before"]
+        is_named = f"{name}: SCHEDULE_NOT_FITTED" in (run / "synchronizer.log").read_text()
+        assert is_named == (name == "released")

@@ -242,6 +242,14 @@ def test_settings_keep_their_values_through_yaml(num_learners):
     )  # fmt: skip
 
 
+@pytest.mark.parametrize("text", ["20B", "2e10"])
+def test_total_tokens_replace_the_default_length(text):
+    resources = render_text(f"image: a:1\nrun: {{total_tokens: {text}}}")
+    variables = find(resources, "ConfigMap", "run")["data"]
+    run = resolve({}, variables, None, default_run_id="x").run.value
+    assert (run.total_tokens, run.total_global_steps) == (20 * 10**9, 0)
+
+
 def test_the_schema_has_every_setting_that_a_user_may_give():
     sections = json.loads((CHART / "values.schema.json").read_text())["properties"]
     run, trainer = ({x.name for x in settings_of(cls)} for cls in (RunSettings, TrainSettings))
@@ -278,6 +286,7 @@ def test_the_schema_has_every_setting_that_a_user_may_give():
         (COMMAND | {"snapshots": {"skipData": 5}}, "needs a run with run.data_mode leases"),
         ({"run": {"quorum": 3}}, "only 2 learners are planned"),
         (COMMAND | {"run": {"num_learners": 1}}, "some would get no data"),
+        ({"run": {"total_tokens": "1B", "total_global_steps": 5}}, "both set the run's length"),
         ({"run": {"merge": "mean"}}, 'run.merge is "mean"'),
         ({"trainer": {"precision": "fp16"}}, 'trainer.precision is "fp16"'),
         ({"run": {"outer_momentum": 1}}, "outer_momentum"),

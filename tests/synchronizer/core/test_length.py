@@ -98,3 +98,9 @@ def test_the_time_left_follows_the_recent_rate():
     script.close("b")
     train(script, "a", steps=20)
     assert state.length.seconds_left(state.num_tokens, script.now) == pytest.approx(94, rel=0.1)
+
+
+def test_the_wait_for_a_late_learner_does_not_use_up_a_short_run():
+    script = Script(settings(num_learners=2, total_tokens=200 * TOKENS)).run_to_end("a")
+    assert script.steps == {"a": 200}
+    assert stop_of(script) == pytest.approx(197, abs=1)
