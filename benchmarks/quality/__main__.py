@@ -1,7 +1,7 @@
 """Decoupled DiLoCo beside tuned data-parallel training on equal tokens: text, experts, vision.
 
 Every finished run is kept at once, and the next call resumes from there, the most important cells
-first. benchmarks/README.md describes the method.
+first. The short form `sites` keeps only its tables. benchmarks/README.md describes the method.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from benchmarks.quality.optimizer_report import optimizer_markdown
 from benchmarks.quality.optimizers import Optimizers
 from benchmarks.quality.report import markdown, picture
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform, slowness_here
+from benchmarks.quality.sites import measure_sites
 from diloco_fleet.report.plots import save_figure
 from learner_client.train.corpus import Corpus, open_corpus, write_corpus
 from learner_client.train.image_corpus import write_image_corpus
@@ -37,6 +38,7 @@ FOLDERS: Final = {
     "short": "artifacts/quality",
     "full": "benchmarks/quality_results",
     "optimizers": "benchmarks/quality_results",
+    "sites": "benchmarks/quality_results",
 }
 MIN_TEXT_BYTES: Final = 10_000_000
 _LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
@@ -160,6 +162,8 @@ def main(
     data: Sequence[str],
     results: Path | None,
 ) -> None:
+    if name == "sites" and (only or minutes < math.inf):
+        raise click.UsageError("the form sites always runs whole; remove --only and --minutes")
     form: Suite[Any] = FORMS.get(name) or Optimizers()
     folder, made_with = results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
@@ -178,6 +182,11 @@ def main(
         except ValueError as error:
             raise click.ClickException(str(error)) from error
         folder.mkdir(parents=True, exist_ok=True)
+        if name == "sites":
+            tables = measure_sites(corpora[DENSE], Path(scratch), pool)
+            (folder / "sites.md").write_text(tables, encoding="utf-8")
+            print(f"\n{tables}")
+            return
         slowness = slowness_here(corpora[DENSE])
         _say_left(form, ledger.results, slowness)
         for run, result in work(

@@ -16,7 +16,9 @@ from benchmarks.quality.optimizers import SEEDS, Optimizers
 from benchmarks.quality.report import markdown, trend
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
 from benchmarks.quality.search import value_of
+from benchmarks.quality.sites import LARGE, SMALL, SiteRun, record
 from learner_client.train.image_corpus import write_corpus_for
+from synchronizer_server.tape.reader import Tape
 
 pytestmark = pytest.mark.integration
 
@@ -147,3 +149,11 @@ def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_pat
     found = [perform(replace(run, **x), data) for x in variants]
     assert len({x.loss for x in found}) == 3
     assert {x.num_tokens for x in found} == {14 * 32}
+
+
+@pytest.mark.parametrize(("weighting", "share"), [("paper", 0.1), ("tokens", 0.25)])
+def test_the_tape_of_unequal_sites_has_their_weights(tmp_path, weighting, share):
+    record(SiteRun((LARGE, SMALL), "nesterov", weighting, steps=72), tmp_path / "sites.tape")
+    pushes = [push for x in Tape(tmp_path / "sites.tape") for push in x.round.contributions]
+    small = sum(x.weight for x in pushes if x.learner_id.endswith("1"))
+    assert small / sum(x.weight for x in pushes) == pytest.approx(share, rel=0.1)
