@@ -95,7 +95,7 @@ def fleet_in(path, num_shards=1, num_relays=0, **changes):
         pytest.param(1, 0, id="plain"),
         pytest.param(2, 0, id="sharded", marks=pytest.mark.integration),
         pytest.param(1, 1, id="relayed", marks=pytest.mark.integration),
-        pytest.param(2, 2, id="sharded-and-relayed", marks=pytest.mark.integration),
+        pytest.param(2, 2, id="sharded-and-relayed", marks=pytest.mark.release),
     ],
 )
 async def test_a_fleet_ends_with_the_weights_of_the_paper(
@@ -125,6 +125,7 @@ def test_another_algorithm_is_far_beyond_rounding(monkeypatch, expected, name, m
     assert largest_difference(train_reference(), expected) > 100 * ROUNDING
 
 
+@pytest.mark.integration
 def test_the_reference_learns_while_a_learner_is_away(capsys):
     reference.main()
     lines = re.findall(r"step +(\d+): loss (\S+), merged (.*)", capsys.readouterr().out)
