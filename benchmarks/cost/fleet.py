@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -15,9 +14,11 @@ from typing import Any, Final
 import click
 
 from benchmarks.cost.learner import JOIN, NEXT, READY
-from benchmarks.harness.process import SYNCHRONIZER, Process, ask, wait_for, wait_until_idle
+from benchmarks.harness.journals import read_lines
+from benchmarks.harness.process import SYNCHRONIZER, Process
+from benchmarks.harness.process_set import ProcessSet
 from benchmarks.harness.released import import_variables
-from benchmarks.load.processes import scrape
+from benchmarks.harness.synchronizer import scrape
 from benchmarks.peers.fleet import ALLOCATOR_VARIABLES, OURS, run_flags
 from benchmarks.peers.job import Job
 from benchmarks.peers.worker import LEAST_COSINE, least_cosine
@@ -41,10 +42,7 @@ class Server:
 
     def round_times(self) -> list[float]:
         """Wall-clock times at which this process published its rounds."""
-        if not self.journal.exists():  # a standby opens it when it takes over
-            return []
-        *lines, _unfinished = self.journal.read_text().split("\n")
-        return [x["time"] for x in map(json.loads, lines) if x["kind"] == "round"]
+        return [x["time"] for x in read_lines(self.journal, "round")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,14 +53,12 @@ class Sync:
     learner_cpu_s: float
 
 
-class Fleet:
+class Fleet(ProcessSet):
     """A leader, perhaps a standby, and learners that are ready to join. See `running`."""
 
     def __init__(self, stack: ExitStack, source: Path, job: Job, *, has_standby: bool) -> None:
-        self._stack, self._source = stack, source
-        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-cost-")))
-        self._job = replace(job, folder=str(self._folder))
-        self._processes: list[Process] = []
+        super().__init__(stack, variables=import_variables(source) | {"OMP_NUM_THREADS": "1"})
+        self._job = replace(job, folder=str(self.folder))
         redis, *ports = free_ports(*[0] * (5 if has_standby else 3))
         addresses, pages = ([f"{_HOST}:{x}" for x in ports[i::2]] for i in range(2))
         shared = self._start_redis(redis) if has_standby else []
@@ -71,14 +67,14 @@ class Fleet:
             peers = [f"--peers={x}" for x in addresses if x != address]
             servers.append(self._serve(index, page, [f"--address={address}", *peers, *shared]))
         self.learners = [self._start_learner(rank, addresses) for rank in range(job.workers)]
-        ask(self.learners, self._processes, READY)
-        self.wait(lambda: any(x.gauge("diloco_leader") for x in servers))
+        self.ask(self.learners, READY)
+        self.wait_until(lambda: any(x.gauge("diloco_leader") for x in servers))
         self.leader = max(servers, key=lambda x: x.gauge("diloco_leader"))
         self.standbys = [x for x in servers if x is not self.leader]
 
     def join(self, rank: int) -> dict[str, Any]:
         """Joins one learner; returns its answer to `JOIN`."""
-        return ask([self.learners[rank]], self._processes, JOIN)[0]
+        return self.ask([self.learners[rank]], JOIN)[0]
 
     def join_all(self) -> dict[str, Any]:
         """Joins the learners in turn and waits for the standby; returns the first answer."""
@@ -92,18 +88,18 @@ class Fleet:
         Raises:
             ClickException: the learners did not move along their mean.
         """
-        ask(self.learners, self._processes, NEXT)
+        self.ask(self.learners, NEXT)
         before = sum(x.cpu_s() for x in self.learners)
-        times = ask(self.learners, self._processes, NEXT)
+        times = self.ask(self.learners, NEXT)
         cpu_s = sum(x.cpu_s() for x in self.learners) - before
-        if not (cosine := least_cosine(ask(self.learners, self._processes, NEXT))) >= LEAST_COSINE:
+        if not (cosine := least_cosine(self.ask(self.learners, NEXT))) >= LEAST_COSINE:
             raise click.ClickException(f"the fleet did not average: cosine {cosine:.3f}")
         return Sync(max(x["ended"] for x in times) - min(x["began"] for x in times), cpu_s)
 
     def settle(self) -> None:
         """Waits until the standby is in sync and background work, such as checkpoints, is done."""
         self.wait_for_standby()
-        wait_until_idle([x.process for x in (self.leader, *self.standbys)])
+        self.wait_until_idle([x.process for x in (self.leader, *self.standbys)])
 
     def wait_for_standby(self) -> None:
         """Waits until the standby, if any, is in sync; raises ClickException if it took over."""
@@ -113,44 +109,34 @@ class Fleet:
                 raise click.ClickException("the standby took over from a running leader")
             return self.leader.gauge("diloco_standbys_in_sync") == len(self.standbys)
 
-        self.wait(is_in_sync)
+        self.wait_until(is_in_sync)
 
     def kill_leader(self) -> None:
         """Sends SIGKILL to the leader."""
-        self._processes.remove(self.leader.process)
-        self.leader.process.kill()
-
-    def wait(self, is_done: Callable[[], bool]) -> None:
-        """Polls a condition; raises ClickException if a process ends or time runs out."""
-        wait_for(is_done, self._processes)
-
-    def _start(self, name: str, command: Sequence[str], **variables: str) -> Process:
-        variables |= import_variables(self._source) | {"OMP_NUM_THREADS": "1"}
-        self._processes.append(Process(self._stack, command, self._folder / name, variables))
-        return self._processes[-1]
+        self.kill(self.leader.process.name)
 
     def _start_redis(self, port: int) -> list[str]:
         """Returns the flags that both synchronizers need."""
         program = find_redis_server(os.environ, otherwise="choose rows without a standby")
-        options = ["--bind", _HOST, "--port", str(port), "--save", "", "--dir", str(self._folder)]
-        self._start("redis", [program, *options])
-        write_key(self._folder / "key")
-        return [f"--redis=redis://{_HOST}:{port}", f"--key-file={self._folder / 'key'}"]
+        options = ["--bind", _HOST, "--port", str(port), "--save", "", "--dir", str(self.folder)]
+        self.start("redis", [program, *options])
+        write_key(self.folder / "key")
+        return [f"--redis=redis://{_HOST}:{port}", f"--key-file={self.folder / 'key'}"]
 
     def _serve(self, index: int, page: str, flags: Sequence[str]) -> Server:
-        journal = self._folder / f"journal-{index}"
+        journal = self.folder / f"journal-{index}"
         command = [
             *(*SYNCHRONIZER, "serve"),
-            *(f"--store={self._folder / f'store-{index}'}", f"--journal={journal}"),
+            *(f"--store={self.folder / f'store-{index}'}", f"--journal={journal}"),
             *(f"--http-address={page}", *flags, *run_flags(self._job)),
         ]
-        process = self._start(f"synchronizer-{index}", command)
+        process = self.start(f"synchronizer-{index}", command)
         return Server(process, f"http://{page}/metrics", journal)
 
     def _start_learner(self, rank: int, addresses: Sequence[str]) -> Process:
         job = json.dumps(asdict(replace(self._job, rank=rank, life=rank)))
         command = [sys.executable, "-m", "benchmarks.cost.learner", job, *addresses]
-        return self._start(str(rank), command, **ALLOCATOR_VARIABLES)
+        return self.start(str(rank), command, **ALLOCATOR_VARIABLES)
 
 
 @contextmanager

@@ -141,11 +141,11 @@ def failover(millions: float, learners: int) -> Failover:
         for learner in fleet.learners:
             learner.order(TRAIN)
         rounds = _SYNCS_BEFORE_KILL * joined["fragments"]
-        fleet.wait(lambda: len(old.round_times()) + len(new.round_times()) >= rounds)
+        fleet.wait_until(lambda: len(old.round_times()) + len(new.round_times()) >= rounds)
         fleet.wait_for_standby()
         killed_at = time.time()
         fleet.kill_leader()
-        fleet.wait(lambda: bool(new.round_times()))
+        fleet.wait_until(lambda: bool(new.round_times()))
         resumed_at = new.round_times()[0]
         return Failover(
             since_last_round_s=resumed_at - old.round_times()[-1],

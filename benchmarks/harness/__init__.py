@@ -1,1 +1,1 @@
-"""Instrumented synchronizers, toy models and output formats for the benchmarks."""
+"""Shared parts of the benchmarks. The tests also start and await their processes with them."""

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import Final
 
-from benchmarks.harness.process import DILOCO, Process
+from benchmarks.harness.process import Process, start_run
 from decoupled_diloco.config.fields import toml_value
 from diloco_fleet.report.records import last_round
 from diloco_fleet.run_files import RunFiles, read_fleet
@@ -43,10 +43,8 @@ def run_fleet(
             for section, values in settings.items()
         )
     )
-    command = [*DILOCO, "run", "--resume", "--run-dir", str(files.root.absolute())]
-    unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
     with ExitStack() as stack:
-        fleet = Process(stack, command, files.root / "output", unset)
+        fleet = start_run(stack, files.root, "--resume", stem=files.root / "output")
         _strike(fleet, files, sorted(kills), random.Random(seed))
         if code := fleet.kill():
             raise RuntimeError(f"diloco run ended with {code}:\n{fleet.output()[-3000:]}")

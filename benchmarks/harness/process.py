@@ -1,70 +1,76 @@
-"""Starts, observes and ends the processes of all benchmarks."""
+"""Starts, observes and ends a process, for benchmarks and tests.
+
+This imports nothing of the product, so it works the same beside the source of any release.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import json
-import math
 import multiprocessing
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import click
 
+from benchmarks.harness.polling import WaitError, wait_for
 from benchmarks.harness.released import ROOT
-from benchmarks.peers.job import LIMIT_S
-from diloco_fleet.local.launch import launch_command
+
+T = TypeVar("T")
 
 DILOCO: Final = (sys.executable, "-m", "diloco_fleet.cli")
 SYNCHRONIZER: Final = (sys.executable, "-m", "synchronizer_server.cli")
-POLL_S: Final = 0.05
+LIMIT_S: Final = 280.0
+"""The longest wait for a condition. It ends before pytest's timeout, which would show no log."""
 END_S: Final = 60.0
-_IDLE_WINDOW_S: Final = 0.3
-_IDLE_CORES: Final = 0.05
+_DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig=KILL")
 
 
 class Process:
-    """A program that runs in the project's folder, and dies with the benchmark.
+    """A program in a session of its own. It is never restarted, and dies with the starting thread.
 
-    It may take orders on standard input and answer in a file of JSON lines.
+    It may take orders on standard input and answer in a file of JSON lines. It finds the programs
+    of this Python's environment first on its ``PATH``.
 
     Args:
         stack: kills the program's process group when it closes.
-        command: the program and its arguments.
+        command: the program and its arguments; a prefix such as ``nsenter`` must execute the rest.
         stem: output is appended to ``STEM.log``, and answers are read from ``STEM.jsonl``.
         variables: changes to the environment; None removes a variable.
+        cwd: its working directory.
     """
 
     def __init__(
         self,
         stack: ExitStack | AsyncExitStack,
-        command: Sequence[str],
+        command: Sequence[object],
         stem: Path,
         variables: Mapping[str, str | None] | None = None,
+        *,
+        cwd: Path = ROOT,
     ) -> None:
-        self._log, self._answer_file = stem.with_suffix(".log"), stem.with_suffix(".jsonl")
+        self.name = stem.name
+        self.log = stem.with_suffix(".log")
+        self._answer_file = stem.with_suffix(".jsonl")
         self._num_bytes_read = 0
         self._answers: list[dict[str, Any]] = []
-        # The variables may select an earlier release's source, which must not affect the launcher.
-        changes = (variables or {}).items()
-        env = ["env", *(f"-u{name}" for name, value in changes if value is None)]
-        env += [f"{name}={value}" for name, value in changes if value is not None]
-        with self._log.open("ab") as log:
+        with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                launch_command([*env, *command]),
+                [*_DIE_WITH_PARENT, *map(str, command)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
-                cwd=ROOT,
+                cwd=cwd,
+                env=environment(variables),
                 start_new_session=True,
             )
         self.pid = self._process.pid
@@ -96,32 +102,60 @@ class Process:
             raise OSError(error, os.strerror(error))
         return time.clock_gettime(clock.value)
 
-    def has_ended(self) -> bool:
-        """Does not reap the process, so that its pid cannot be reused before `kill`."""
+    def poll(self) -> int | None:
+        """Returns the exit code, which is negative for a signal, or None while it runs.
+
+        This does not reap the process, so that its pid cannot be reused before `kill`.
+        """
         if self._process.returncode is not None:
-            return True
-        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+            return self._process.returncode
+        end = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        if end is None:
+            return None
+        return end.si_status if end.si_code == os.CLD_EXITED else -end.si_status
+
+    def has_ended(self) -> bool:
+        """Whether it has exited."""
+        return self.poll() is not None
 
     def output(self) -> str:
         """Returns its whole log."""
-        return self._log.read_text(errors="replace")
+        return self.log.read_text(errors="replace")
 
-    def last_words(self) -> str:
-        """Returns the name and the end of its log."""
-        return f"{self._log.name}: {self.output()[-1500:]}"
+    def describe(self) -> str:
+        """Returns its state and the end of its log, for an error message."""
+        state = f"exit code {self.poll()}" if self.has_ended() else "running"
+        return f"{self.log.name} ({state}): {self.output()[-4000:]}"
 
-    def wait(self, timeout_s: float = math.inf) -> int:
-        """Waits for its exit, and kills it if time runs out. Returns the exit code."""
-        deadline = time.monotonic() + timeout_s
-        while not self.has_ended() and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+    def wait_until(self, condition: Callable[[], T | None], what: str = "a condition") -> T:
+        """Polls a condition and returns its value. See `wait_while_running`."""
+        return wait_while_running([self], condition, what)
+
+    def wait(self, timeout_s: float = LIMIT_S) -> int:
+        """Waits for its exit and returns the exit code. Raises WaitError if time runs out."""
+        try:
+            wait_for(self.has_ended, "the end of a process", timeout_s=timeout_s)
+        except WaitError as error:
+            raise WaitError(f"{error}\n{self.describe()}") from None
         return self.kill()
 
-    def stop(self) -> int:
-        """Sends SIGTERM and allows ``END_S`` for the exit. Returns the exit code."""
+    def finish(self, timeout_s: float = LIMIT_S) -> str:
+        """Waits for its exit and returns its output. Raises ClickException unless it succeeded."""
+        if self.wait(timeout_s):
+            raise click.ClickException(f"a process failed\n{self.describe()}")
+        return self.output()
+
+    def send_signal(self, number: signal.Signals) -> None:
+        """Sends a signal to the program, but not to its children."""
         if not self.has_ended():
-            os.kill(self.pid, signal.SIGTERM)
-        return self.wait(END_S)
+            os.kill(self.pid, number)
+
+    def stop(self) -> int:
+        """Sends SIGTERM, and kills it after ``END_S``. Returns the exit code."""
+        self.send_signal(signal.SIGTERM)
+        with suppress(WaitError):
+            self.wait(END_S)
+        return self.kill()
 
     def kill(self) -> int:
         """Kills what is left of its process group. Returns the exit code."""
@@ -131,6 +165,25 @@ class Process:
             self._process.returncode = os.waitstatus_to_exitcode(status)
             self.peak_bytes = 1024 * usage.ru_maxrss
         return self._process.returncode
+
+
+def environment(changes: Mapping[str, str | None] | None = None) -> dict[str, str]:
+    """Returns our variables as in an activated virtual environment. None removes a variable."""
+    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+    variables = {**os.environ, "PATH": path, **(changes or {})}
+    return {name: value for name, value in variables.items() if value is not None}
+
+
+def start_run(stack: ExitStack, root: Path, *arguments: str, stem: Path | None = None) -> Process:
+    """Starts ``diloco run`` without the user's ``DILOCO_*`` variables. The stack drains it.
+
+    The log lies beside the run directory ``root``, unless ``stem`` says otherwise.
+    """
+    command = [*DILOCO, "run", f"--run-dir={root.absolute()}", *arguments]
+    unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
+    process = Process(stack, command, stem or root, {"GLOO_SOCKET_IFNAME": "lo", **unset})
+    stack.callback(process.stop)
+    return process
 
 
 @contextmanager
@@ -148,40 +201,27 @@ def spawned(target: Callable[..., None], *arguments: object) -> Iterator[Connect
         process.join()
 
 
-def check_running(processes: Sequence[Process]) -> None:
+def check_running(processes: Collection[Process]) -> None:
     """Raises ClickException, with the end of its log, if a process has ended."""
     for process in processes:
         if process.has_ended():
-            raise click.ClickException(f"a process has ended\n{process.last_words()}")
+            raise click.ClickException(f"a process has ended\n{process.describe()}")
 
 
-def wait_for(is_done: Callable[[], bool], processes: Sequence[Process]) -> None:
-    """Polls a condition; raises ClickException if a process ends first or time runs out."""
-    deadline = time.monotonic() + LIMIT_S
-    while not is_done():
-        check_running(processes)
-        if time.monotonic() > deadline:
-            logs = "\n".join(x.last_words() for x in processes)
-            raise click.ClickException(f"the fleet hung for {LIMIT_S:g} s\n{logs}")
-        time.sleep(POLL_S)
+def wait_while_running(
+    processes: Collection[Process], condition: Callable[[], T | None], what: str = "a condition"
+) -> T:
+    """Polls a condition and returns its value.
 
+    Raises:
+        WaitError: a process ended first, or ``LIMIT_S`` passed. It has the ends of the logs.
+    """
 
-def ask(
-    workers: Sequence[Process], fleet: Sequence[Process], order: str = ""
-) -> list[dict[str, Any]]:
-    """Sends an order to the workers and returns their answers. The fleet must keep running."""
-    for worker in workers:
-        worker.order(order)
-    wait_for(lambda: all(x.answers() for x in workers), fleet)
-    return [x.answers()[0] for x in workers]
+    def ended() -> str:
+        return "a process has ended" if any(x.has_ended() for x in processes) else ""
 
-
-def wait_until_idle(processes: Sequence[Process]) -> None:
-    """Waits until the processes use next to no CPU time."""
-
-    def is_idle() -> bool:
-        before = sum(x.cpu_s() for x in processes)
-        time.sleep(_IDLE_WINDOW_S)
-        return sum(x.cpu_s() for x in processes) - before < _IDLE_CORES * _IDLE_WINDOW_S
-
-    wait_for(is_idle, processes)
+    try:
+        return wait_for(condition, what, timeout_s=LIMIT_S, ended=ended)
+    except WaitError as error:
+        suspects = [x for x in processes if x.has_ended()] or processes
+        raise WaitError("\n".join([str(error), *(x.describe() for x in suspects)])) from None

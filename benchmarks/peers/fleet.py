@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
-import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -17,11 +16,8 @@ from benchmarks.harness.process import (
     DILOCO,
     SYNCHRONIZER,
     Process,
-    ask,
-    check_running,
-    wait_for,
-    wait_until_idle,
 )
+from benchmarks.harness.process_set import ProcessSet
 from benchmarks.peers.environments import is_installed
 from benchmarks.peers.job import (
     OUTER_LEARNING_RATE,
@@ -94,7 +90,7 @@ def run_flags(job: Job) -> list[str]:
     return ["--error-feedback", *(f"--{k}={v}" for k, v in settings.items())]
 
 
-class Fleet:
+class Fleet(ProcessSet):
     """Workers, and their hub and relay if the system has them; it ends with the stack.
 
     Attributes:
@@ -103,48 +99,35 @@ class Fleet:
     """
 
     def __init__(self, stack: ExitStack, job: Job, environments: Path) -> None:
-        self._stack = stack
-        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        super().__init__(stack, variables=_ENVIRONMENT)
         self._programs = environments / job.system / "bin"
         self._python = sys.executable if job.system == OURS else str(self._programs / "python")
-        self.job = replace(job, hub=HUB, folder=str(self._folder))
+        self.job = replace(job, hub=HUB, folder=str(self.folder))
         far = job.far_workers
         self.network = TwoSites(stack, job.workers, far) if far else Network(stack, job.workers)
         self.lives: list[Process] = []
         self._hubs: list[Process] = []
         if command := self._hub_command():
             bound = [*self.network.hub.enter, *command]
-            self._hubs.append(Process(stack, bound, self._folder / "hub", _ENVIRONMENT))
+            self._hubs.append(self.start("hub", bound))
         if job.system == OURS and isinstance(self.network, TwoSites):
             flags = relay_flags(self.network.relay_address)
             bound = [*self.network.relay.enter, *DILOCO, "relay", *flags]
-            self._hubs.append(Process(stack, bound, self._folder / "relay", _ENVIRONMENT))
-        self.workers = [self._start(rank) for rank in range(job.workers)]
+            self._hubs.append(self.start("relay", bound))
+        self.workers = [self._start_worker(rank) for rank in range(job.workers)]
 
     def restart(self, rank: int) -> None:
         """Kills a worker and starts it again at once, without any state."""
-        self.workers[rank].kill()
-        self.workers[rank] = self._start(rank)
-
-    def ask(self) -> list[dict[str, Any]]:
-        """The next answer of every worker."""
-        return ask(self.workers, [*self._hubs, *self.workers])
-
-    def wait(self, is_done: Callable[[], bool]) -> None:
-        """Polls a condition; raises ClickException if a process ends or time runs out."""
-        wait_for(is_done, [*self._hubs, *self.workers])
-
-    def check(self) -> None:
-        """Raises ClickException if a process has ended by itself."""
-        check_running([*self._hubs, *self.workers])
+        self.kill(self.workers[rank].name)
+        self.workers[rank] = self._start_worker(rank)
 
     def settle(self) -> None:
         """Waits for the hub's background work, which would slow down the next measurement."""
-        wait_until_idle(self._hubs)
+        self.wait_until_idle(self._hubs)
 
     def rounds(self) -> str:
         """Participation and measured H, from the tape of our synchronizer."""
-        stats = stats_of(Tape(self._folder / "store"))
+        stats = stats_of(Tape(self.folder / "store"))
         planned = stats.contributions.total() / (stats.num_rounds * self.job.workers)
         return (
             f"participation {stats.participation:.3g} of the live learners and {planned:.3g} of "
@@ -163,11 +146,10 @@ class Fleet:
             ]
         return []
 
-    def _start(self, rank: int) -> Process:
+    def _start_worker(self, rank: int) -> Process:
         job = replace(self.job, rank=rank, life=len(self.lives))
         command = [self._python, "-m", "benchmarks.peers.worker", json.dumps(asdict(job))]
         command = [*self.network.workers[rank].enter, *command]
         site = _FAR_SITE if rank >= job.workers - job.far_workers else None
-        variables = {**_ENVIRONMENT, "DILOCO_SITE": site}
-        self.lives.append(Process(self._stack, command, self._folder / str(job.life), variables))
+        self.lives.append(self.start(str(job.life), command, DILOCO_SITE=site))
         return self.lives[-1]

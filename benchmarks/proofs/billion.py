@@ -5,6 +5,7 @@ It also takes a snapshot, and restores that into three shards with empty stores.
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import signal
@@ -100,14 +101,14 @@ class Proof:
         self._fleet = fleet = Fleet(stack, limited_places(stack, SHARDS), run_flags(fragments))
         run = fleet.address, str(millions)
         self._ranks = [
-            fleet.start(
+            fleet.start_module(
                 name,
                 ["benchmarks.sharded.rank", fleet.answers_of(name), *run],
                 prefix=["env", *(f"{k}={v}" for k, v in variables.items())],
             )
             for name, variables in zip(RANKS, rank_variables(len(RANKS)), strict=True)
         ]
-        self._light = fleet.start(
+        self._light = fleet.start_module(
             LIGHT, ["benchmarks.sharded.light_clients", fleet.answers_of(LIGHT), *run, "1"]
         )
         self.peaks: dict[str, int] = {}
@@ -137,7 +138,7 @@ class Proof:
                 self._restart_victim()
             self._wait_for_round(last)
             marks.append(self._mark())
-        fleet.wait(lambda: all(x.answers() for x in (*self._ranks, self._light)))
+        fleet.wait_until(lambda: all(x.answers() for x in (*self._ranks, self._light)))
         self._wait_for_snapshot()
         fleet.settle()
         self.peaks |= {name: peak_memory(x.pid) for name, x in fleet.processes.items()}
@@ -183,7 +184,7 @@ class Proof:
         self._run(f"{LEADER}, restore command", ["synchronizer_server.cli", "restore", *flags])
         fleet.start_servers(places, [*run_flags(self._fragments), snapshots])
         # Shards serve only once their ranges add up to the digests of the newest record.
-        fleet.wait(lambda: any(not x["reason"] for x in fleet.events("shards")[num_earlier:]))
+        fleet.wait_until(lambda: any(not x["reason"] for x in fleet.events("shards")[num_earlier:]))
         print(f"Restoring the snapshot into them took {time.monotonic() - began:.1f} s.\n")
         self.peaks |= {f"restored {k}": peak_memory(x.pid) for k, x in fleet.processes.items()}
         record = newest_record(StorePaths(fleet.store, 0))
@@ -191,21 +192,19 @@ class Proof:
 
     def _run(self, name: str, arguments: list[str]) -> None:
         """Runs a command to its end, and notes its peak memory."""
-        process = self._fleet.start(name, arguments)
-        if process.wait():
-            raise click.ClickException(f"{name} failed\n{process.last_words()}")
+        self._fleet.start_module(name, arguments).finish(math.inf)
         self.peaks[name] = self._fleet.processes.pop(name).peak_bytes
 
     def _wait_for_snapshot(self) -> None:
         kinds = "snapshot_begun", "snapshot", "snapshot_failed"
-        self._fleet.wait(lambda: len(self._fleet.events(*kinds)) > 1)
+        self._fleet.wait_until(lambda: len(self._fleet.events(*kinds)) > 1)
         begun, ended = self._fleet.events(*kinds)
         if ended["reason"]:
             raise click.ClickException(f"the snapshot failed: {ended['reason']}")
         print(f"Snapshot {ended['snapshot']} took {ended['time'] - begun['time']:.1f} s.")
 
     def _wait_for_round(self, global_step: int) -> None:
-        self._fleet.wait(lambda: len(self._fleet.rounds()) >= global_step)
+        self._fleet.wait_until(lambda: len(self._fleet.rounds()) >= global_step)
 
     def _restart_victim(self) -> None:
         victim = self._fleet.processes[VICTIM]

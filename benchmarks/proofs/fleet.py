@@ -25,7 +25,7 @@ from typing import Any
 import click
 import torch
 
-from benchmarks.harness.process import DILOCO, Process
+from benchmarks.harness.process import start_run
 from diloco_fleet.report.records import Mark, Round, RunMetrics, parse_metrics, read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles, read_fleet
 
@@ -133,10 +133,9 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
     files, strikes, left = RunFiles(root), [], list(blows)
     root.parent.mkdir(parents=True, exist_ok=True)
     print(f"{root.name}: diloco run {' '.join(arguments)}")
-    command = [*DILOCO, "run", f"--run-dir={root}", f"--learners={NUM_LEARNERS}", *arguments]
+    flags = f"--learners={NUM_LEARNERS}", *arguments, f"--global-steps={num_steps}"
     with ExitStack() as stack:
-        process = Process(stack, [*command, f"--global-steps={num_steps}"], root)
-        stack.callback(process.stop)
+        process = start_run(stack, root, *flags)
         while not process.has_ended():
             time.sleep(0.5)
             now = committed(files)
@@ -147,9 +146,7 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
                     print(f"  {left[0].number.name} to {left[0].process} at global step {now}")
                     strikes.append(dealt)
                     left.pop(0)
-    if code := process.wait():
-        print(process.output())
-        raise SystemExit(f"diloco run ended with exit code {code}")
+    process.finish()
     return strikes
 
 

@@ -7,21 +7,20 @@ killed again and comes back with two. Then the run goes to its end. A false clai
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
 import signal
 import statistics
 import sys
 import tempfile
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 import torch
 
+from benchmarks.harness.journals import read_lines
+from benchmarks.harness.polling import wait_for
 from benchmarks.harness.process import SYNCHRONIZER, Process
 from decoupled_diloco.errors import EXIT_TERMINATED
 from diloco_fleet.local.plan import free_ports
@@ -37,13 +36,6 @@ VARIABLES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", "CUDA_VISIBLE_DEVICES": 
 def require(holds: object, claim: str) -> None:
     if not holds:
         sys.exit(f"NOT SO: {claim}")
-
-
-def until(condition: Callable[[], object], claim: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not condition():
-        require(time.monotonic() < give_up, claim)
-        time.sleep(0.25)
 
 
 class Job:
@@ -81,9 +73,7 @@ class Job:
 
 
 def rounds_in(folder: Path) -> list[dict[str, Any]]:
-    path = folder / "synchronizer.jsonl"
-    lines = path.read_text().split("\n")[:-1] if path.exists() else []
-    return [x for x in map(json.loads, lines) if "weights" in x]
+    return read_lines(folder / "synchronizer.jsonl", "round")
 
 
 def merged_together(folder: Path) -> list[dict[str, Any]]:
@@ -93,7 +83,11 @@ def merged_together(folder: Path) -> list[dict[str, Any]]:
     def found() -> list[dict[str, Any]]:
         return [x for x in rounds_in(folder)[first:] if len(x["contributors"]) == 2]
 
-    until(lambda: len(found()) >= 8, "both islands contribute; is --global-steps enough?")
+    wait_for(
+        lambda: len(found()) >= 8,
+        "rounds of both islands; is --global-steps enough?",
+        timeout_s=PATIENCE_S,
+    )
     return found()
 
 
@@ -107,7 +101,11 @@ def strike(folder: Path, job: Job, other: Job, *, rank: int | None, num_ranks: i
         job.start(num_ranks)
     else:
         os.kill(job.pids()[rank], signal.SIGKILL)
-    until(lambda: len(job.said("trains, pid")) >= num_started + num_ranks, "it comes back")
+    wait_for(
+        lambda: len(job.said("trains, pid")) >= num_started + num_ranks,
+        "the island's return",
+        timeout_s=PATIENCE_S,
+    )
     num_alone = sum(x["contributors"] == [other.name] for x in rounds_in(folder)[first:])
     together = merged_together(folder)
     require(num_alone, "the other island merges on")

@@ -35,13 +35,13 @@ from statistics import linear_regression
 import click
 import torch
 
-from benchmarks.load.processes import Synchronizer, Values, stub_processes
+from benchmarks.harness.synchronizer import Synchronizer, Values
+from benchmarks.load.processes import stub_processes
 from benchmarks.load.stubs import Plan, Tally
 from decoupled_diloco.errors import EXIT_TERMINATED, Reason
 from decoupled_diloco.settings import RunSettings
 
 HERE = Path(__file__).parent
-START_S = 180.0
 SAMPLE_S = 1.0
 MIN_PARTICIPATION = 0.7
 H_SHARE = 0.2
@@ -178,11 +178,9 @@ def measure(
     ]  # fmt: skip
     found = []
     try:
-        if not _answers(synchronizer):
-            return measured, [f"the synchronizer does not answer: {synchronizer.warnings()}"]
+        synchronizer.wait_until(synchronizer.scrape, "its metrics")
         with stub_processes(plans) as (go, stop, tallies):
-            if not _all_merge(synchronizer, learners):
-                return measured, [f"no {learners} learners were merged within {START_S:g} s"]
+            synchronizer.wait_until(lambda: _all_merge(synchronizer, learners), "all learners")
             measured.before, cpu_s = synchronizer.scrape(), synchronizer.cpu_s()
             began = time.monotonic()
             go.set()
@@ -204,26 +202,11 @@ def measure(
     return measured, found
 
 
-def _answers(synchronizer: Synchronizer) -> bool:
-    """Waits until it serves."""
-    until = time.monotonic() + START_S
-    while time.monotonic() < until and not synchronizer.has_ended():
-        if synchronizer.scrape():
-            return True
-        time.sleep(0.2)
-    return False
-
-
 def _all_merge(synchronizer: Synchronizer, learners: int) -> bool:
-    """Waits until all are live and a few rounds are merged."""
-    until = time.monotonic() + START_S
-    while time.monotonic() < until:
-        values = synchronizer.scrape()
-        live = values.get(("diloco_learners", (("state", "live"),)), 0.0)
-        if live >= learners and values.get(("diloco_rounds_total", ()), 0.0) >= 3:
-            return True
-        time.sleep(SAMPLE_S)
-    return False
+    """Whether all are live and a few rounds are merged."""
+    values = synchronizer.scrape()
+    live = values.get(("diloco_learners", (("state", "live"),)), 0.0)
+    return live >= learners and values.get(("diloco_rounds_total", ()), 0.0) >= 3
 
 
 def problems(measured: Measured, figures: Mapping[str, float], sync_interval: int) -> list[str]:

@@ -19,13 +19,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
 import click
 
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeRound
 from diloco_fleet.chaos.process.own_fleet import OwnFleet, resolve_shape
@@ -67,12 +67,14 @@ def go_on(fleet: OwnFleet, num_processes: int, num_rounds: int) -> int:
     """Waits until so many processes have contributed, then for so many rounds; returns all."""
 
     def wait(condition: Callable[[list[TapeRound]], bool]) -> int:
-        give_up = time.monotonic() + PATIENCE_S
-        while not condition(rounds := rounds_of(fleet)):
-            if fleet.ended or time.monotonic() > give_up:
-                sys.exit(f"the fleet does not go on: {fleet.ended or 'no rounds'}")
-            time.sleep(0.5)
-        return len(rounds)
+        wait_for(
+            lambda: condition(rounds_of(fleet)),
+            "further rounds",
+            timeout_s=PATIENCE_S,
+            poll_s=0.5,
+            ended=lambda: fleet.ended,
+        )
+        return len(rounds_of(fleet))
 
     begun = wait(lambda xs: len({c.process for x in xs for c in x.contributions}) >= num_processes)
     return wait(lambda xs: len(xs) >= begun + num_rounds)

@@ -6,7 +6,6 @@ Each fleet is a `diloco run` with an island, a single process, two shards, a sta
 from __future__ import annotations
 
 import json
-import os
 import signal
 import sys
 import tempfile
@@ -19,7 +18,7 @@ from typing import Final
 import click
 import torch
 
-from benchmarks.harness.process import DILOCO, Process, check_running, wait_for
+from benchmarks.harness.process import DILOCO, Process, check_running, start_run, wait_while_running
 from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens
 from benchmarks.soak import train, usage
 from benchmarks.soak.faults import scenario_text
@@ -43,18 +42,7 @@ class Fleet:
 
     def __init__(self, stack: ExitStack, root: Path) -> None:
         self.name, self.files = root.name, RunFiles(root)
-        command = [
-            *DILOCO,
-            "run",
-            f"--run-dir={root}",
-            *FLAGS,
-            "--",
-            sys.executable,
-            train.__file__,
-        ]
-        unset = {name: None for name in os.environ if name.startswith("DILOCO_")}
-        self.process = Process(stack, command, root, {"GLOO_SOCKET_IFNAME": "lo", **unset})
-        stack.callback(self.process.stop)
+        self.process = start_run(stack, root, *FLAGS, "--", sys.executable, train.__file__)
         self.samples: list[usage.Usage] = []
         self._evaluations: list[Evaluation] = []
         self._model, (_, self._held_out) = train.Model(), train.read_samples()
@@ -87,7 +75,7 @@ class Fleet:
         return sum(len(metrics.marks_of(name, kind)) for name in metrics.marks)
 
     def _record(self, values: dict[str, float]) -> None:
-        """Appends a line to the file beside the run, from which a miss can be explained."""
+        """Appends a line to the file beside the run, from which a failure can be explained."""
         with self.files.root.with_suffix(".jsonl").open("a") as file:
             print(json.dumps({"time": time.time(), **values}), file=file)
 
@@ -104,7 +92,7 @@ def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
                 fleet.evaluate()
         time.sleep(_SAMPLE_S)
     for fleet in fleets:
-        wait_for(fleet.evaluate, [fleet.process])
+        fleet.process.wait_until(fleet.evaluate)
 
 
 def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
@@ -157,7 +145,7 @@ def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         disturbed, calm = fleets = [Fleet(stack, folder / x) for x in ("disturbed", "undisturbed")]
         processes = [x.process for x in fleets]
-        wait_for(lambda: all(last_round(x.files.metrics) for x in fleets), processes)
+        wait_while_running(processes, lambda: all(last_round(x.files.metrics) for x in fleets))
         scenario, out = folder / "soak.toml", folder / "chaos"
         scenario.write_text(scenario_text(60 * minutes, every_s, seed))
         flags = f"--attach={disturbed.files.root}", f"--out={out}"
@@ -165,7 +153,7 @@ def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
         stack.callback(chaos.stop)  # It thaws what it has frozen.
         observe(disturbed, calm, chaos)
         if not (out / "chaos.md").exists():
-            raise click.ClickException(f"the experiment has no result\n{chaos.last_words()}")
+            raise click.ClickException(f"the experiment has no result\n{chaos.describe()}")
         print((out / "chaos.md").read_text())
         claims = judge(disturbed, calm, out / "chaos.json")
     for claim, holds in claims.items():

@@ -31,7 +31,7 @@ def _outer(rate: float, momentum: float) -> Changes:
 
 _DEFAULT: Final = _outer(RunSettings().outer_learning_rate, RunSettings().outer_momentum)
 _OUTERS: Final = (_DEFAULT, _outer(0.6, 0.7), _outer(0.8, 0.4))
-"""The default, best in `make paper-tuning`, and the best two of `make proof-outer-sweep`."""
+"""The default, best in `make paper-tuning`, and two larger steps, which short runs favor."""
 _TRIED: Final = {
     "outer 0.6 / 0.7": _OUTERS[1],
     "outer 0.8 / 0.4": _OUTERS[2],

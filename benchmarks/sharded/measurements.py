@@ -78,7 +78,9 @@ class LightFleet:
         num_shards, millions, self._num_fragments = case
         self._fleet = fleet = Fleet(stack, on_loopback(num_servers(num_shards)), case.flags())
         arguments = [fleet.answers_of("clients"), fleet.address, str(millions), str(LEARNERS)]
-        self._clients = fleet.start("clients", ["benchmarks.sharded.light_clients", *arguments])
+        self._clients = fleet.start_module(
+            "clients", ["benchmarks.sharded.light_clients", *arguments]
+        )
         self._global_step = 0
         self._cpu_s: defaultdict[str, list[float]] = defaultdict(list)
         self._seconds: list[float] = []
@@ -161,7 +163,7 @@ class ShapedFleet:
         for rank, host in enumerate(hosts[count:]):
             job = replace(case.job(), rank=rank, life=rank, folder=str(fleet.folder))
             arguments = ["benchmarks.cost.learner", json.dumps(asdict(job)), fleet.address]
-            self._learners.append(fleet.start(str(rank), arguments, host.enter))
+            self._learners.append(fleet.start_module(str(rank), arguments, host.enter))
         for learner in self._learners:
             fleet.ask([learner], JOIN)
         self.synchronise()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import Synchronizer
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed.measuring import bars, summary
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.v1.tape_pb2 import TapeRound

@@ -13,7 +13,6 @@ from typing import Any, Final
 import click
 
 from benchmarks.harness.output import publish
-from benchmarks.harness.process import POLL_S
 from benchmarks.peers.environments import environments_option, version_of
 from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import MOST_LIVES, STREAMED_FRAGMENTS, SYNC_INTERVAL, Job
@@ -25,6 +24,7 @@ SYSTEMS: Final = {OURS: (OURS, 5.0), "torchft": ("torchft", 5.0), "torchft-1s": 
 PEERS: Final = tuple(x for x in SYSTEMS if x != OURS)
 WORKERS: Final = 2
 STEP_S: Final = 0.25
+_CHECK_EVERY_S: Final = 0.05
 MERGE_S: Final = STEP_S * SYNC_INTERVAL / STREAMED_FRAGMENTS
 GAP: Final = "survivor's longest gap between merges after a kill, s"
 CALM_GAP: Final = "the same, undisturbed"
@@ -91,11 +91,11 @@ def measure(calm: Fleet, rough: Fleet, num_kills: int, every_s: float) -> Figure
         while (now := time.monotonic()) < moment:
             calm.check()
             rough.check()
-            time.sleep(min(POLL_S, moment - now))
+            time.sleep(min(_CHECK_EVERY_S, moment - now))
         return now
 
-    calm.wait(lambda: _has_averaged(calm))
-    rough.wait(lambda: _has_averaged(rough))
+    calm.wait_until(lambda: _has_averaged(calm))
+    rough.wait_until(lambda: _has_averaged(rough))
     began, kills = run_until(time.monotonic() + 4 * MERGE_S), []
     for index in range(num_kills):
         phase_s = MERGE_S * index / num_kills  # or every kill would meet a round at the same point

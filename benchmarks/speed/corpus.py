@@ -15,7 +15,7 @@ import click
 import numpy as np
 
 from benchmarks.harness.output import publish
-from benchmarks.harness.process import DILOCO, SYNCHRONIZER, Process, spawned, wait_for
+from benchmarks.harness.process import DILOCO, SYNCHRONIZER, Process, spawned
 from benchmarks.speed.measuring import bars, summary
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.text import markdown_table
@@ -40,9 +40,7 @@ def prepare(run: Path, source: str, num_learners: int) -> None:
     ]
     variables = {"DILOCO_NUM_LEARNERS": str(num_learners), "DILOCO_SEQUENCE_LENGTH": "32"}
     with ExitStack() as stack:
-        process = Process(stack, command, run, variables)
-        if process.wait():
-            raise click.ClickException(process.last_words())
+        Process(stack, command, run, variables).finish()
 
 
 def start_fleet(stack: ExitStack, run: Path, num_learners: int, *flags: str) -> list[Process]:
@@ -77,9 +75,9 @@ def measure_start(run: Path) -> tuple[float, float, float]:
     with ExitStack() as stack:
         began = time.monotonic()
         (learner,) = start_fleet(stack, run, 1)
-        wait_for(lambda: bool(losses_of(learner)), [learner])
+        learner.wait_until(lambda: bool(losses_of(learner)))
         first_s, cpu_s = time.monotonic() - began, learner.cpu_s()
-        wait_for(lambda: len(losses_of(learner)) >= 30, [learner])
+        learner.wait_until(lambda: len(losses_of(learner)) >= 30)
     return first_s, cpu_s, learner.peak_bytes / 1e6
 
 

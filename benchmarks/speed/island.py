@@ -13,10 +13,10 @@ from typing import Final
 import click
 
 from benchmarks.harness.output import publish
-from benchmarks.harness.process import Process, wait_for
+from benchmarks.harness.process import Process, wait_while_running
 from benchmarks.harness.released import ROOT
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.island.launch import rank_variables
-from benchmarks.load.processes import Synchronizer
 from benchmarks.peers.environments import environments_option, is_installed, version_of
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from diloco_fleet.local.plan import free_ports
@@ -69,7 +69,7 @@ def measure(
             arguments = f"{stem}.jsonl", system, address, str(millions), str(step_s)
             command = [python, "-m", "benchmarks.island.rank", *arguments]
             ranks.append(Process(stack, command, stem, variables | {"LOCAL_RANK": str(rank)}))
-        wait_for(lambda: all(x.answers() for x in ranks), [hub, *ranks])
+        wait_while_running([hub, *ranks], lambda: all(x.answers() for x in ranks))
         return [x.answers()[0] for x in ranks]
 
 

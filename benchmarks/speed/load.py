@@ -17,7 +17,7 @@ import click
 
 from benchmarks.harness.latency_synchronizer import p99_ms, read_delays
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import Synchronizer
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.proofs.load import Measured
 from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, equal_tensors, until

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import Synchronizer
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed.measuring import bars, summary
 from benchmarks.speed.wire_stubs import LIMIT_S, PATIENT, until
 from decoupled_diloco.codecs import Payload, Stager

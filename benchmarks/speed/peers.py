@@ -125,11 +125,11 @@ def synchronise(fleet: Fleet) -> dict[str, float]:
     system = fleet.job.system
     least = LEAST_COSINE_OF_INT2 if (system, fleet.job.codec) == (OURS, "int2") else LEAST_COSINE
     for attempt in range(1 if system == OURS else ATTEMPTS):
-        fleet.ask()
+        fleet.ask(fleet.workers)
         before = _megabytes(fleet.network)
-        times = fleet.ask()
+        times = fleet.ask(fleet.workers)
         sent = {key: x - before[key] for key, x in _megabytes(fleet.network).items()}
-        if (cosine := least_cosine(fleet.ask())) >= least:
+        if (cosine := least_cosine(fleet.ask(fleet.workers))) >= least:
             return {
                 SECONDS: max(x["ended"] for x in times) - min(x["began"] for x in times),
                 STILL: statistics.fmean(x["still_s"] for x in times),

@@ -15,7 +15,7 @@ from torch import nn
 
 from benchmarks.harness.output import publish
 from benchmarks.harness.process import spawned
-from benchmarks.load.processes import Synchronizer
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed.measuring import Goal, bars, goals_table, summary
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.rpc.channel import tune_allocator

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from benchmarks.harness.output import publish
-from benchmarks.load.processes import Synchronizer
+from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed import island
 from benchmarks.speed.measuring import Goal, bars, goals_table
 from benchmarks.speed.stand_in import StandIn

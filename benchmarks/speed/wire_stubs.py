@@ -7,6 +7,7 @@ or for 100M parameters, beside the synchronizer that is measured.
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
 import time
 from collections import Counter
@@ -17,6 +18,7 @@ from typing import Final, TypeVar
 
 import numpy as np
 
+from benchmarks.harness import polling
 from benchmarks.load.stubs import TOKENS_PER_STEP
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES, Payload, agreed_chunk_bytes
 from decoupled_diloco.errors import DilocoError, Reason
@@ -45,11 +47,8 @@ _GOLDEN: Final = 0.618034
 """Its multiples spread any number of stubs evenly over a step."""
 
 
-async def until(is_so: Callable[[], object]) -> None:
-    """Waits for something, `LIMIT_S` at most."""
-    async with asyncio.timeout(LIMIT_S):
-        while not is_so():  # noqa: ASYNC110 - it may happen in another process
-            await asyncio.sleep(0.02)
+# Faster polling would take CPU time from the processes that are measured.
+until = functools.partial(polling.until, timeout_s=LIMIT_S, poll_s=0.02)
 
 
 async def _insisting(call: Callable[[], Awaitable[T]]) -> T:

@@ -33,7 +33,7 @@ class Averaging:
         jobs = [Job(system=system, millions=0.002, workers=4, rank=x) for x in range(4)]
         self.job, self.network = jobs[0], SimpleNamespace(bytes_sent=lambda: 0)
         self.counts, self.models = iter(counts), [StandIn(0.002, 2) for _ in jobs]
-        self.loops = [
+        self.workers = [
             worker.synchronisations(job, model, lambda: 0.0)
             for job, model in zip(jobs, self.models, strict=True)
         ]
@@ -45,8 +45,8 @@ class Averaging:
             for matrix in matrices:
                 matrix.detach().copy_(mean)
 
-    def ask(self):
-        answers = [next(x) for x in self.loops]
+    def ask(self, workers):
+        answers = [next(x) for x in workers]
         if "ended" in answers[0]:
             self.average(next(self.counts))
         return answers

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from benchmarks.harness.polling import until
-from benchmarks.load.processes import Values
+from benchmarks.harness.synchronizer import Values
 from benchmarks.load.stubs import LATE_ITSELF, Lateness, Plan, Stubs, Tally
 from benchmarks.proofs.load import Measured, problems, quantile
 from tests.support.synchronizer.fake_learner import make_settings, serving

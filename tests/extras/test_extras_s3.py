@@ -16,7 +16,7 @@ import pytest
 import s3fs
 import safetensors.torch
 
-from benchmarks.harness.process import check_running, wait_for
+from benchmarks.harness.process import check_running, wait_while_running
 from benchmarks.speed.corpus import losses_of, prepare, start_fleet
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
@@ -131,12 +131,14 @@ def test_two_learners_train_from_shards_through_an_outage(tmp_path, monkeypatch)
             prepare(tmp_path / "run", "s3://corpus", num_learners=2)
             assert not (tmp_path / "run/data/shards").exists()
             learners = start_fleet(stack, tmp_path / "run", 2, "--data-cache-mb=8")
-            wait_for(lambda: all(len(losses_of(x)) >= 5 for x in learners), learners)
+            wait_while_running(learners, lambda: all(len(losses_of(x)) >= 5 for x in learners))
         time.sleep(30)  # The length of the outage is what is tested.
         check_running(learners)
         before = {x: len(losses_of(x)) for x in learners}
         with s3_server(storage):
-            wait_for(lambda: all(len(losses_of(x)) >= before[x] + 50 for x in learners), learners)
+            wait_while_running(
+                learners, lambda: all(len(losses_of(x)) >= before[x] + 50 for x in learners)
+            )
         for learner in learners:
             assert "retrying" in learner.output()
             assert len({x["incarnation"] for x in learner.answers() if "incarnation" in x}) == 1

@@ -80,9 +80,10 @@ def test_it_goes_on_when_the_missing_one_is_back(fleet: Fleet) -> None:
     root = fleet.files.root
     arguments = ("--address", fleet.state().address, "--run-dir", str(root))
     learner = ("learner_client.cli", "train", *arguments, "--learner-id", "learner-2")
-    with fleet.start_other(*learner, output=root.parent / "learner-2.txt"):
-        fleet.wait_until(lambda: fleet.global_step() >= global_step + 4, "rounds to go on")
-        assert "learner-2" in fleet.rounds()[-1]["contributors"]
+    process = fleet.start_other("learner-2", *learner)
+    fleet.wait_until(lambda: fleet.global_step() >= global_step + 4, "rounds to go on")
+    assert "learner-2" in fleet.rounds()[-1]["contributors"]
+    process.kill()
     fleet.wait_until(lambda: quorum_wait(fleet), "the wait to be told again")
 
 

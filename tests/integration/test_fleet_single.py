@@ -66,13 +66,9 @@ def test_a_waiting_process_exits_when_stopped(fleet: Fleet) -> None:
         address = f"127.0.0.1:{nobody.getsockname()[1]}"
         common = ("--address", address, "--run-dir", str(fleet.files.root))
         for arguments in (("train", "--learner-id", "learner-0"), ("evaluate",)):
-            output = fleet.files.root.parent / f"{arguments[0]}.txt"
-            with fleet.start_other(
-                "learner_client.cli", *arguments, *common, output=output
-            ) as process:
-                wait_for(lambda output=output: "waiting for" in output.read_text(), "its word")
-                process.terminate()
-                assert process.wait(timeout=PATIENCE_S) == 143
+            process = fleet.start_other(arguments[0], "learner_client.cli", *arguments, *common)
+            process.wait_until(lambda process=process: "waiting for" in process.output())
+            assert process.stop() == 143
 
 
 def test_its_status_page_is_at_the_printed_address(fleet: Fleet) -> None:
@@ -93,7 +89,7 @@ def test_a_killed_run_leaves_no_orphan(fleet: Fleet) -> None:
     assert len(fleet.pids()) == 4
     fleet.interrupt(signal.SIGKILL)
     assert fleet.wait() == -signal.SIGKILL
-    fleet.close()
+    wait_for(lambda: not fleet.pids(), "the end of its children")
 
 
 @contextmanager

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import sys
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -12,11 +10,10 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from benchmarks.harness.polling import wait_for
+from benchmarks.harness.process import Process, environment, wait_while_running
 from decoupled_diloco.errors import EXIT_TERMINATED, DilocoError
 from decoupled_diloco.security.identity import Role
 from diloco_fleet.admin.status import StatusClient, find_leader
-from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.plan import make_plan
 from diloco_fleet.local.prepare import write_run
 from diloco_fleet.local.settings import resolve
@@ -24,7 +21,7 @@ from diloco_fleet.local.standby import write_standby
 from diloco_fleet.report.lineage import count_lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
-from tests.support.fleet.harness import PATIENCE_S, Fleet, run_command, small
+from tests.support.fleet.harness import Fleet, run_command, small
 from tests.support.fleet.replaying import assert_replays
 from tests.support.fleet.view import pids_naming
 from tests.support.tls_files import Authority
@@ -32,7 +29,6 @@ from tests.support.tls_files import Authority
 pytestmark = pytest.mark.integration
 
 SCRIPT = Path(__file__).parents[1] / "support" / "fleet" / "wide_island.py"
-PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")])
 
 
 def test_run_with_sites_outlives_a_relay_and_replays_bit_for_bit(tmp_path):
@@ -70,17 +66,10 @@ def start_with_tls(stack, authority, spec, command):
     role, name = principals.get(spec.name.partition("-")[0], (Role.SYNCHRONIZER, spec.name))
     cert, key = authority.write(authority.pair(role, name), spec.name)
     files = {"DILOCO_TLS_CERT": cert, "DILOCO_TLS_KEY": key, "DILOCO_TLS_CA": authority.ca}
-    with spec.log.open("wb") as log:
-        popen = subprocess.Popen(
-            launch_command(list(command)),
-            env={**spec.environment, **files},
-            cwd=spec.log.parent,
-            stdout=log,
-            stderr=subprocess.STDOUT,
-        )
-    stack.callback(popen.wait)
-    stack.callback(popen.terminate if role is Role.LEARNER else popen.kill)  # Ranks end too.
-    return popen
+    process = Process(stack, command, spec.log, {**spec.environment, **files}, cwd=spec.log.parent)
+    if role is Role.LEARNER:
+        stack.callback(process.stop)  # Its ranks are not in its process group.
+    return process
 
 
 @pytest.mark.release
@@ -93,17 +82,13 @@ def test_island_and_single_process_share_a_relay_through_a_failover_with_tls(tmp
                 return seen if has_sums and (has_standby or term > 1) else None
         return None
 
-    def failures():
-        failed = [x for x in plan.learners if processes[x.name].poll() is not None]
-        return "".join(x.log.read_text() or "ended" for x in failed)
-
     flags = {"num_learners": 2, "quorum": 2, "num_fragments": 3, "sync_interval": 6, "sites": 1}
     flags |= {"shards": 2, "standby": True, "total_global_steps": 45, "device": "cpu"}
     flags |= {"codec_up": "int4", "codec_down": "int4", "command": (sys.executable, str(SCRIPT))}
     files, authority = RunFiles(tmp_path / "run"), Authority(tmp_path)
     resolved = resolve(flags, {}, None, default_run_id="run")
     files.root.mkdir()
-    plan = make_plan(resolved, files, {**os.environ, "PATH": PATH})
+    plan = make_plan(resolved, files, environment())
     write_run(files, resolved)
     write_standby(files, plan.redis)
     files.logs.mkdir(exist_ok=True)
@@ -119,11 +104,14 @@ def test_island_and_single_process_share_a_relay_through_a_failover_with_tls(tmp
         }
         client = StatusClient(plan.address, authority.security(Role.OPERATOR, "test"))
         stack.callback(client.close)
-        first = wait_for(lambda: leader_with_sums(1), "sums and a standby", ended=failures)
+        learners = [processes[x.name] for x in plan.learners]
+        first = wait_while_running(learners, lambda: leader_with_sums(1), "sums and a standby")
         processes[plan.synchronizer_at(first.address)].kill()
-        wait_for(lambda: leader_with_sums(first.term + 1), "the new leader's sums", ended=failures)
-        for spec in plan.learners:
-            assert processes[spec.name].wait(PATIENCE_S) == 0, spec.log.read_text()
+        wait_while_running(
+            learners, lambda: leader_with_sums(first.term + 1), "the new leader's sums"
+        )
+        for learner in learners:
+            learner.finish()
     metrics = read_metrics(files.metrics)
     assert (metrics.rounds[-1].global_step, count_lost_rounds(metrics)) == (45, 0)
     island, single = (load_file(files.logs / f"{x.name}.safetensors") for x in plan.learners)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.polling import wait_for
+from benchmarks.harness.journals import read_lines
+from benchmarks.harness.process import SYNCHRONIZER
+from benchmarks.harness.process_set import ProcessSet
 from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.local.plan import free_ports
-from tests.support.fleet.harness import read_lines
 
 pytestmark = pytest.mark.release
 
@@ -22,32 +22,23 @@ FRAGMENTS, STEP_S = 12, 0.25
 LEARNER_BYTES_PER_S = 0.52 * 400 * 400 / STEP_S
 
 
-class Sites(contextlib.ExitStack):
-    def __init__(self, folder):
-        super().__init__()
-        self.folder, self.hub = folder, f"127.0.0.1:{free_ports(0)[0]}"
+class Sites(ProcessSet):
+    def __init__(self, stack, folder):
+        super().__init__(stack, folder)
+        self.hub = f"127.0.0.1:{free_ports(0)[0]}"
 
-    def start(self, name, *arguments, stdin=subprocess.DEVNULL):
-        output = self.enter_context((self.folder / name).open("wb"))
-        command = [sys.executable, *map(str, arguments)]
-        process = self.enter_context(subprocess.Popen(command, stdin=stdin, stdout=output))
-        self.callback(process.kill)
-        return process
-
-    def learner(self, name, address):
-        return self.start(name, SCRIPT, address, name, self.folder / "checkpoints")
-
-    def successor(self, name, address):
-        arguments = SCRIPT, address, name, self.folder / "checkpoints"
-        return self.start("successor", *arguments, stdin=subprocess.PIPE)
+    def learner(self, name, address, learner_id=None):
+        """Starts a learner, which joins when it gets an order."""
+        arguments = address, learner_id or name, self.folder / "checkpoints"
+        return self.start(name, [sys.executable, SCRIPT, *arguments])
 
     def rounds(self):
-        return [x for x in read_lines(self.folder / "journal.jsonl") if x["kind"] == "round"]
+        return read_lines(self.folder / "journal.jsonl", "round")
 
     def merge(self, count):
         """Waits for further rounds, and returns them with their rate in rounds per inner step."""
         first = len(self.rounds())
-        wait_for(lambda: len(self.rounds()) > first + count, f"{count} rounds")
+        self.wait_until(lambda: len(self.rounds()) > first + count, f"{count} rounds")
         rounds = self.rounds()[first : first + count + 1]
         return rounds, count * STEP_S / (rounds[-1]["time"] - rounds[0]["time"])
 
@@ -57,35 +48,38 @@ class Sites(contextlib.ExitStack):
         def have_all_contributed():
             return any(len(x["contributors"]) == 3 and x["time"] > since for x in self.rounds())
 
-        wait_for(have_all_contributed, "a round with all learners")
+        self.wait_until(have_all_contributed, "a round with all learners")
 
 
 def test_a_site_with_a_limited_link_does_not_set_the_pace(tmp_path):
-    with Sites(tmp_path) as sites, Proxies() as proxies:
-        sites.start(
-            *("log", "-m", "synchronizer_server.cli", "serve", "--address", sites.hub),
+    with contextlib.ExitStack() as stack, Proxies() as proxies:
+        sites = Sites(stack, tmp_path)
+        serve = (
+            *(*SYNCHRONIZER, "serve", "--address", sites.hub),
             *("--store", tmp_path / "store", "--journal", tmp_path / "journal.jsonl"),
             *("--num-learners", 3, "--sync-interval", FRAGMENTS, "--durability", "async"),
             *("--codec-up", "int4", "--codec-down", "int4"),
         )
+        sites.start("synchronizer", serve)
         link = proxies.link("site", sites.hub)
-        sites.learner("near", sites.hub)
-        victim, _ = sites.learner("victim", link.address), sites.learner("far", link.address)
-        successor = sites.successor("victim", link.address)
+        sites.learner("near", sites.hub).order()
+        sites.learner("victim", link.address).order()
+        sites.learner("far", link.address).order()
+        successor = sites.learner("successor", link.address, learner_id="victim")
         sites.wait_for_all()
         link.limit(4 * LEARNER_BYTES_PER_S)
         _, usual = sites.merge(2 * FRAGMENTS)
-        wait_for((tmp_path / "checkpoints/victim.safetensors").exists, "a checkpoint")
+        sites.wait_until((tmp_path / "checkpoints/victim.safetensors").exists, "a checkpoint")
 
-        victim.kill()
+        sites.kill("victim")
         sites.merge(FRAGMENTS)
-        successor.stdin.close()
+        successor.order()
         first = sites.rounds()[-1]
         sites.wait_for_all()
         rounds = [x for x in sites.rounds() if x["time"] > first["time"]]
         assert len(rounds) * STEP_S / (rounds[-1]["time"] - first["time"]) >= 0.9 * usual
         assert sum("far" in x["contributors"] for x in rounds) >= 0.8 * len(rounds)
-        assert (tmp_path / "successor").read_text().startswith("checkpoint: ")
+        assert any(x.startswith("checkpoint: ") for x in successor.output().splitlines())
 
         link.limit(0.5 * LEARNER_BYTES_PER_S)
         num_connections = link.state().num_accepted

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import math
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from benchmarks.harness.polling import wait_for
+from benchmarks.harness.process import Process, environment
 from diloco_fleet.run_files import RunFiles
 from tests.support.fleet.view import FleetView, pids_naming
 
@@ -21,23 +22,29 @@ class Launched(FleetView):
 
     def __init__(self, folder: Path, **variables: str) -> None:
         super().__init__(RunFiles(folder / "run"), standby=False)
-        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        self._options = {"cwd": folder, "env": os.environ | {"PATH": path} | variables}
+        self._folder = folder
+        self._variables = variables
 
     def call(self, *command: object) -> str:
         """Runs a program to a good end, and returns its output."""
-        return subprocess.check_output(list(map(str, command)), text=True, **self._options)
+        return subprocess.check_output(
+            list(map(str, command)), text=True, cwd=self._folder, env=environment(self._variables)
+        )
 
-    def running(self, *arguments: object) -> contextlib.AbstractContextManager[subprocess.Popen]:
+    def running(self, *arguments: object) -> contextlib.AbstractContextManager[Process]:
         return self.started("diloco", "run", "--run-dir", self.files.root, *arguments)
 
     @contextlib.contextmanager
-    def started(self, *command: object) -> Iterator[subprocess.Popen]:
-        with subprocess.Popen(list(map(str, command)), **self._options) as self._launcher:
+    def started(self, *command: object) -> Iterator[Process]:
+        with contextlib.ExitStack() as stack:
+            stem = self._folder / "launcher"
+            self._launcher = Process(stack, command, stem, self._variables, cwd=self._folder)
             try:
                 yield self._launcher
             finally:
-                self._launcher.terminate()
+                self._launcher.stop()
+                sys.stdout.write(self._launcher.output())  # pytest shows it if the test fails.
+                self._launcher.log.unlink()
 
     def ended(self) -> str:
         return "" if self._launcher.poll() is None else "diloco run has ended"
@@ -48,9 +55,7 @@ class Launched(FleetView):
 
     def wait_for_global_step(self, number: int) -> None:
         """Waits as long as the test may take, because these trainers start slowly."""
-        while self.global_step() < number:
-            assert not self.ended()
-            time.sleep(0.05)
+        wait_for(lambda: self.global_step() >= number, timeout_s=math.inf, ended=self.ended)
 
     def restarts(self) -> dict[str, int]:
         return {x.name: x.restarts for x in self.state().processes if x.restarts}

@@ -142,7 +142,7 @@ def test_ranks_behind_the_deepspeed_launcher_save_when_a_container_stops(fleet, 
         flags = f"--address {address} --learner-id a --run-dir run --recover checkpoint"
         with fleet.started("diloco-learner", "train", *flags.split(), "--command", command) as job:
             wait_for(lambda: len(read_lines(journal)) > 10 or job.poll() is not None, "steps")
-            job.terminate()
+            job.send_signal(signal.SIGTERM)
             assert job.wait(100) == EXIT_TERMINATED
     ends = [read_lines(tmp_path / f"record/a.{rank}.jsonl")[1] for rank in (0, 1)]
     assert ends[0]["steps"] == ends[1]["steps"] == [read_lines(journal)[-1]["local_step"]]

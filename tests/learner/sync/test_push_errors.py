@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Runtime
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
-from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer, until
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 pytestmark = pytest.mark.asyncio
 

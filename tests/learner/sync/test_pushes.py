@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -20,7 +21,6 @@ from tests.support.learner.learner_kit import (
     train,
 )
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-from tests.support.synchronizer.fake_learner import until
 
 pytestmark = pytest.mark.asyncio
 

@@ -14,12 +14,12 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.polling import wait_for
+from benchmarks.harness.process import DILOCO, Process
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.run_files import RunFiles
 from tests.support.fleet.fault_script import FaultScript
@@ -157,78 +157,55 @@ class Fleet(FleetView):
         older: Sequence[str] = (),
     ) -> None:
         super().__init__(RunFiles((folder / "run").resolve()), standby=standby)
-        self.output = folder / "output.txt"
+        self._folder = folder
+        self._stack = contextlib.ExitStack()
         self._config = folder / "fleet.toml"
         self._config.write_text(small() if settings is None else settings)
-        self._popen: subprocess.Popen[bytes] | None = None
-        # The tests' redis-server lies beside their Python.
-        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")])
-        self._environment = {**os.environ, "PATH": path}
-        self._environment |= faults.environment() if faults else {}
+        self._variables = faults.environment() if faults else {}
         if older:
-            self._environment |= lower_versions(folder / "older", older, self._environment)
+            self._variables |= lower_versions(folder / "older", older, os.environ)
         arguments = (*arguments, "--standby") if standby else arguments
-        self.start("--config", str(self._config), *arguments)
+        self._process = self._run("--config", str(self._config), *arguments)
 
     def start(self, *arguments: str) -> None:
-        """Starts ``diloco run`` in the fleet's run directory, for example to resume it."""
-        assert self._popen is None or self._popen.poll() is not None
-        command = [sys.executable, "-m", "diloco_fleet.cli", "run"]
-        command += ["--run-dir", str(self.files.root), *arguments]
-        with self.output.open("ab") as output:
-            self._popen = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=self._environment,
-            )
+        """Starts ``diloco run`` again in the fleet's run directory, for example to resume it."""
+        assert self._process.has_ended()
+        self._process = self._run(*arguments)
+
+    def _run(self, *arguments: str) -> Process:
+        command = [*DILOCO, "run", "--run-dir", self.files.root, *arguments]
+        stem = self._folder / "output"
+        return Process(self._stack, command, stem, self._variables, cwd=Path.cwd())
 
     @property
     def pid(self) -> int:
         """Pid of ``diloco run``."""
-        assert self._popen is not None
-        return self._popen.pid
+        return self._process.pid
 
     def ended(self) -> str:
         """A message with the output of `diloco run` if it has exited."""
-        assert self._popen is not None
-        code = self._popen.poll()
-        return "" if code is None else f"diloco run ended with {code}:\n{self.text()}"
+        return self._process.describe() if self._process.has_ended() else ""
 
     def text(self) -> str:
         """The output of ``diloco run`` so far."""
-        return self.output.read_text(errors="replace")
+        return self._process.output()
 
-    @contextmanager
-    def start_other(self, *arguments: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
-        """Runs an extra process beside the fleet, as a user would, and kills it afterwards."""
-        with output.open("wb") as file:
-            popen = subprocess.Popen(
-                [sys.executable, "-m", *arguments],
-                stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT,
-            )  # fmt: skip
-        try:
-            yield popen
-        finally:
-            popen.kill()
-            popen.wait(timeout=PATIENCE_S)
+    def start_other(self, name: str, *arguments: str) -> Process:
+        """Runs ``python -m ...`` beside the fleet, as a user would. It ends with the fleet."""
+        return Process(self._stack, [sys.executable, "-m", *arguments], self._folder / name)
 
     def interrupt(self, number: signal.Signals = signal.SIGINT) -> None:
         """Sends a signal to ``diloco run``."""
-        assert self._popen is not None
-        self._popen.send_signal(number)
+        self._process.send_signal(number)
 
     def wait(self) -> int:
         """Waits for the end of ``diloco run``; returns its exit code."""
-        assert self._popen is not None
-        return self._popen.wait(timeout=PATIENCE_S)
+        return self._process.wait(PATIENCE_S)
 
     def kill_everything(self) -> None:
         """Kills every process at once, including ``diloco run``."""
-        assert self._popen is not None
         self._kill_all()
-        self._popen.wait(timeout=PATIENCE_S)
+        self._process.kill()
         # Also kill processes that were starting meanwhile. `diloco run` starts no more.
         wait_for(lambda: not self._kill_all(), "the end of every process")
 
@@ -242,9 +219,8 @@ class Fleet(FleetView):
 
     def close(self) -> None:
         """Ends whatever is still there of this fleet, and sees that it is gone."""
-        if self._popen is not None:
-            self._popen.kill()
-            self.kill_everything()
+        self._stack.close()
+        self.kill_everything()
 
 
 def first_after(lines: Lines, time_s: float) -> dict[str, Any] | None:

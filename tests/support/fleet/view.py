@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from redis import Redis
 from redis.exceptions import ConnectionError as RedisGone
 
+from benchmarks.harness.journals import Lines, read_lines
 from benchmarks.harness.polling import PATIENCE_S, wait_for
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.plain import to_plain
@@ -22,24 +23,6 @@ from diloco_fleet.report.records import RunMetrics, read_metrics
 from diloco_fleet.run_files import FleetFile, RunFiles, read_fleet
 
 T = TypeVar("T")
-
-
-Lines = list[dict[str, Any]]
-
-
-def read_lines(path: Path) -> Lines:
-    """Reads JSON lines. The last line, and the last of a killed process, may be incomplete."""
-    lines: Lines = []
-    try:
-        text = path.read_text(encoding="utf-8", errors="replace")
-    except FileNotFoundError:
-        return lines
-    for line in text.split("\n"):
-        try:
-            lines.append(json.loads(line))
-        except ValueError:
-            continue
-    return lines
 
 
 class FleetView(ABC):
@@ -70,8 +53,7 @@ class FleetView(ABC):
 
     def lines(self, process: str, *kinds: str) -> Lines:
         """Metrics lines of a process, of these kinds or all."""
-        lines = read_lines(self.files.metrics_of(process))
-        return [line for line in lines if not kinds or line["kind"] in kinds]
+        return read_lines(self.files.metrics_of(process), *kinds)
 
     def rounds(self) -> Lines:
         """Committed rounds of all synchronizers in the order in which they were written."""

@@ -6,12 +6,11 @@ another's; the supervisor runs in a thread of the test.
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 from collections.abc import Mapping
 from pathlib import Path
 
+from benchmarks.harness.process import environment
 from diloco_fleet.chaos.network.proxy import CutKind, ProxiedLink, Proxies, Way
 from diloco_fleet.chaos.process.wiring import Wiring
 from diloco_fleet.local.journal import FleetJournal
@@ -48,8 +47,7 @@ class WiredFleet(FleetView):
         (folder / "fleet.toml").write_text(config)
         resolved = resolve(settings, {}, folder / "fleet.toml", default_run_id=folder.name)
         super().__init__(files, standby=resolved.fleet.value.standby)
-        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")])
-        environ = {**os.environ, "PATH": path, **(faults.environment() if faults else {})}
+        environ = environment(faults.environment() if faults else {})
         resolved = with_corpus(files, resolved)
         plan = make_plan(resolved, files, environ)
         write_run(files, resolved)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import torch
 
-from benchmarks.harness.polling import until  # noqa: F401
 from decoupled_diloco.codecs import Stager, get_codec, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout

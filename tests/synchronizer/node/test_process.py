@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import re
 import signal
 import socket
-import subprocess
 import sys
 import time
 import urllib.request
@@ -20,6 +20,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from benchmarks.harness.polling import wait_for
+from benchmarks.harness.process import SYNCHRONIZER, Process
 from decoupled_diloco.codecs import get_codec, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -48,57 +49,28 @@ PATIENCE_S = 60.0
 FLAGS = ("--num-fragments", "4", "--num-learners", "1", "--no-grace", "--drain-s", "0.2")
 
 
-class Process:
+class Served(Process):
     """A synchronizer started with the command line."""
 
-    def __init__(self, directory: Path, *flags: str) -> None:
-        directory.mkdir(exist_ok=True)
-        self.log = directory / f"log-{len(list(directory.iterdir()))}"
-        command = [sys.executable, "-m", "synchronizer_server.cli", "serve"]
-        command += ["--address", "127.0.0.1:0", "--store", str(directory / "store"), *FLAGS, *flags]
-        with self.log.open("wb") as log:
-            self.process = subprocess.Popen(
-                command, stdout=log, stderr=log, cwd=Path(__file__).parents[3]
-            )
-
-    @property
-    def text(self) -> str:
-        return self.log.read_text()
+    def __init__(self, stack: contextlib.ExitStack, directory: Path, *flags: str) -> None:
+        place = "--address", "127.0.0.1:0", "--store", directory / "store"
+        stem = directory / f"synchronizer-{len(list(directory.iterdir()))}"
+        super().__init__(stack, [*SYNCHRONIZER, "serve", *place, *FLAGS, *flags], stem)
 
     @property
     def port(self) -> int:
         pattern = r"serving run \S+ on port (\d+)"
-        wait_for(lambda: re.search(pattern, self.text) or self.process.poll() is not None)
-        found = re.search(pattern, self.text)
-        assert found is not None, self.text
-        return int(found[1])
+        return int(self.wait_until(lambda: re.search(pattern, self.output()), "its port")[1])
 
     def channel(self) -> contextlib.AbstractContextManager[grpc.Channel]:
         return grpc.insecure_channel(f"127.0.0.1:{self.port}")
 
-    def exit_code(self) -> int:
-        return self.process.wait(PATIENCE_S)
-
-    def terminate(self) -> None:
-        self.process.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
+def start(tmp_path: Path) -> Iterator[Callable[..., Served]]:
     """Starts synchronizers, and leaves none behind."""
-    started: list[Process] = []
-
-    def make(*flags: str) -> Process:
-        started.append(Process(tmp_path, *flags))
-        return started[-1]
-
-    yield make
-    for process in started:
-        process.kill()
+    with contextlib.ExitStack() as stack:
+        yield functools.partial(Served, stack, tmp_path)
 
 
 COMMAND_LINES: dict[str, tuple[list[str], int, list[str]]] = {
@@ -162,26 +134,26 @@ async def serve_with(settings: dict[str, object]) -> int:
 
 
 @pytest.mark.parametrize("flag", ["--address", "--http-address"])
-def test_a_port_in_use_is_one_line_and_exit_64(flag: str, start: Callable[..., Process]) -> None:
+def test_a_port_in_use_is_one_line_and_exit_64(flag: str, start: Callable[..., Served]) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
         process = start(flag, f"127.0.0.1:{port}")
-        assert process.exit_code() == 64
-    (line,) = [x for x in process.text.splitlines() if x.startswith("error: ")]
+        assert process.wait() == 64
+    (line,) = [x for x in process.output().splitlines() if x.startswith("error: ")]
     assert line.startswith(f"error: PORT_IN_USE: cannot listen on 127.0.0.1:{port}")
-    assert "Traceback" not in process.text
+    assert "Traceback" not in process.output()
 
 
-def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process]) -> None:
+def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Served]) -> None:
     process = start("--http-address", "127.0.0.1:0", "--drain-s", "60")
     with process.channel() as channel:
         status = admin_pb2_grpc.AdminServiceStub(channel).GetStatus(
             admin_pb2.GetStatusRequest(), wait_for_ready=True
         )
-    wait_for(lambda: "status page at" in process.text)
-    (url,) = re.findall(r"status page at (\S+)", process.text)
+    wait_for(lambda: "status page at" in process.output())
+    (url,) = re.findall(r"status page at (\S+)", process.output())
     with urllib.request.urlopen(f"{url}status.json") as answer:
         facts = json.load(answer)
     assert facts["address"] == f"127.0.0.1:{process.port}"
@@ -191,12 +163,12 @@ def test_the_status_page_agrees_with_the_status_rpc(start: Callable[..., Process
         assert b"<title>" in answer.read()
     with urllib.request.urlopen(f"{url}metrics") as answer:
         assert b"\ndiloco_leader 1.0\n" in answer.read()
-    process.terminate()
-    assert process.exit_code() == 143, "who looks is no reason to stay"
+    process.send_signal(signal.SIGTERM)
+    assert process.wait() == 143, "who looks is no reason to stay"
 
 
 def test_a_standby_names_an_unreachable_redis_without_its_password(
-    start: Callable[..., Process], tmp_path: Path
+    start: Callable[..., Served], tmp_path: Path
 ) -> None:
     key = tmp_path / "key"
     key.write_text("a key of sixteen bytes")
@@ -205,8 +177,8 @@ def test_a_standby_names_an_unreachable_redis_without_its_password(
         where = f"127.0.0.1:{closed.getsockname()[1]}"
         redis = f"redis://user:s3cret@{where}"
         process = start("--redis", redis, "--peers", where, "--key-file", str(key))
-        wait_for(lambda: f"Redis at {where} does not answer" in process.text)
-    assert "s3cret" not in process.text
+        wait_for(lambda: f"Redis at {where} does not answer" in process.output())
+    assert "s3cret" not in process.output()
 
 
 def refused(call: Callable[[], object]) -> tuple[DilocoError, grpc.StatusCode]:
@@ -226,7 +198,7 @@ class Health:
         return health_pb2.HealthCheckResponse.ServingStatus.Name(next(self._call).status)
 
 
-def test_health_drain_and_what_is_not_served(start: Callable[..., Process]) -> None:
+def test_health_drain_and_what_is_not_served(start: Callable[..., Served]) -> None:
     process = start("--log-format", "json")
     with process.channel() as channel:
         health = [Health(channel, x) for x in ("", "decoupled_diloco.v1.SynchronizerService")]
@@ -245,10 +217,10 @@ def test_health_drain_and_what_is_not_served(start: Callable[..., Process]) -> N
         assert error.reason is Reason.PROTOCOL_MISMATCH
         run = admin.GetRun(admin_pb2.GetRunRequest(protocol_version=PROTOCOL_VERSION))
         assert settings_from_proto(run.settings).num_fragments == 4
-        process.terminate()
+        process.send_signal(signal.SIGTERM)
         assert [h.next() for h in health] == ["NOT_SERVING"] * 2
-        assert process.exit_code() == 143
-    assert all(line.startswith("{") for line in process.text.splitlines()), process.text
+        assert process.wait() == 143
+    assert all(line.startswith("{") for line in process.output().splitlines()), process.output()
 
 
 class Trainer:
@@ -342,7 +314,7 @@ class Trainer:
 
 
 def test_a_killed_run_resumes_completes_and_detects_damage(
-    start: Callable[..., Process], tmp_path: Path
+    start: Callable[..., Served], tmp_path: Path
 ) -> None:
     """The first process is killed, the second completes the run, and the third finds damage."""
     first = start("--total-global-steps", "4")
@@ -362,13 +334,13 @@ def test_a_killed_run_resumes_completes_and_detects_damage(
         assert not trainer.joined.seed
         trainer.train(2)
         wait_for(lambda: trainer.status().state == "complete")
-        second.terminate()
-        assert second.exit_code() == 0
+        second.send_signal(signal.SIGTERM)
+        assert second.wait() == 0
 
     for path in (tmp_path / "store").rglob("*.safetensors"):
         data = bytearray(path.read_bytes())
         data[-1] ^= 1
         path.write_bytes(bytes(data))
     third = start()
-    assert third.exit_code() == 74
-    assert third.text.splitlines()[-1].startswith("error: STORE_CORRUPT: "), third.text
+    assert third.wait() == 74
+    assert third.output().splitlines()[-1].startswith("error: STORE_CORRUPT: "), third.output()

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import ssl
 import urllib.request
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,7 @@ from synchronizer_server.settings import ServerSettings
 from tests.support.synchronizer import replication_kit as kit
 from tests.support.synchronizer.redis_server import RedisServer, free_port, running_redis
 from tests.support.tls_files import Authority, lock_key, passwords_given
-from tests.synchronizer.node.test_process import Process
+from tests.synchronizer.node.test_process import Served
 
 
 def flags_of(security: Security, ca: Path) -> tuple[str, ...]:
@@ -37,17 +38,10 @@ def flags_of(security: Security, ca: Path) -> tuple[str, ...]:
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
+def start(tmp_path: Path) -> Iterator[Callable[..., Served]]:
     """Starts synchronizers, and leaves none behind."""
-    started: list[Process] = []
-
-    def make(*flags: str) -> Process:
-        started.append(Process(tmp_path / "synchronizer", *flags))
-        return started[-1]
-
-    yield make
-    for process in started:
-        process.kill()
+    with ExitStack() as stack:
+        yield functools.partial(Served, stack, tmp_path)
 
 
 def assert_refused(ask: Callable[[], object], words: str) -> None:
@@ -63,7 +57,7 @@ def assert_refused(ask: Callable[[], object], words: str) -> None:
 
 @pytest.mark.integration
 def test_tls_server_answers_only_callers_with_a_certificate(
-    start: Callable[..., Process], tmp_path: Path
+    start: Callable[..., Served], tmp_path: Path
 ) -> None:
     authority, other = Authority(tmp_path), Authority(tmp_path, "other")
     health = f"127.0.0.1:{free_port()}"
@@ -72,7 +66,7 @@ def test_tls_server_answers_only_callers_with_a_certificate(
         "--health-address", health, "--http-address", "127.0.0.1:0",
     )  # fmt: skip
     address = f"127.0.0.1:{process.port}"
-    wait_for(lambda: "status page at" in process.text)
+    wait_for(lambda: "status page at" in process.output())
     with closing(StatusClient(address, authority.security(Role.VIEWER, "ada"))) as client:
         assert client.status().role == "leading"
     with OperatorClient(address, authority.security(Role.OPERATOR, "ada")) as operator:
@@ -88,11 +82,10 @@ def test_tls_server_answers_only_callers_with_a_certificate(
             assert_refused(operator.status, words)
 
     check_serving(health, timeout_s=60.0)  # probes need no certificate
-    url = next(word for word in process.text.split() if word.startswith("http://"))
+    url = next(word for word in process.output().split() if word.startswith("http://"))
     with urllib.request.urlopen(f"{url.rstrip('/')}/metrics", timeout=60) as page:
         assert b"diloco_" in page.read()
-    process.terminate()
-    assert process.exit_code() == 143
+    assert process.stop() == 143
 
 
 @pytest.mark.parametrize(
