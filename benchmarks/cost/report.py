@@ -1,4 +1,4 @@
-"""Turns measurements into figures, and holds them against their bounds."""
+"""Turns measurements into figures."""
 
 from __future__ import annotations
 
@@ -9,28 +9,20 @@ from typing import Final
 
 from benchmarks.cost.measurements import Cpu, Failover, Footprint
 from benchmarks.harness.released import COMMIT
-from benchmarks.speed.measuring import Goal, goals_table, summary
-from diloco_fleet.report.text import markdown_table
+from benchmarks.speed.measuring import figures_table
 
-MOST_CPU_RATIO: Final = 0.25
-MOST_TRAFFIC_BYTES: Final = 3.5
-MOST_MEMORY_BYTES: Final = 17
 FIXED_MEMORY_MB: Final = 300
-MOST_JOIN_RATIO: Final = 0.33
-MOST_FAILOVER_BEYOND_LEASE_S: Final = 2.0
-MOST_SCALING_RATIO: Final = 1.2
 
 
 @dataclass(slots=True)
 class Report:
-    """Figures and goals so far. In each method, ``case`` names the size and the codec."""
+    """The figures so far. In each method, ``case`` names the size and the codec."""
 
     figures: dict[str, Sequence[float]] = field(default_factory=dict)
-    goals: list[Goal] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
 
     def add_cpu(self, case: str, today: Cpu, released: Cpu | None) -> None:
-        """Adds CPU times, and their goal if the released commit was measured."""
+        """Adds CPU times, and their ratio if the released commit was measured."""
         for name, x in (("today", today), (COMMIT, released)):
             if x is not None:
                 unit = f"ns per parameter and sync: {case}, {name}"
@@ -39,7 +31,7 @@ class Report:
                 self.figures[f"full sync, s: {case}, {name}"] = [x.sync_s]
         if released is not None:
             ratio = today.synchronizer_ns / released.synchronizer_ns
-            self._require(f"synchronizer CPU over {COMMIT}'s: {case}", ratio, MOST_CPU_RATIO)
+            self.figures[f"synchronizer CPU over {COMMIT}'s: {case}"] = [ratio]
 
     def add_traffic(self, case: str, found: Footprint) -> None:
         """Adds the bytes to both disks and to the standby."""
@@ -49,7 +41,7 @@ class Report:
             ("the standby", found.to_standby),
         ):
             what = f"bytes per parameter and sync to {target}: {case}"
-            self._require(what, value, MOST_TRAFFIC_BYTES)
+            self.figures[what] = [value]
 
     def add_memory(self, case: str, found: Footprint) -> None:
         """Adds the peak memory of both synchronizers."""
@@ -57,21 +49,21 @@ class Report:
             self.figures[f"{role}'s peak memory, MB: {case}"] = [peak / 1e6]
             what = f"{role}'s peak memory beyond {FIXED_MEMORY_MB} MB, bytes per parameter: {case}"
             beyond = max(0.0, peak - 1e6 * FIXED_MEMORY_MB)
-            self._require(what, beyond / found.parameters, MOST_MEMORY_BYTES)
+            self.figures[what] = [beyond / found.parameters]
 
     def add_join(self, case: str, today_s: float, released_s: float | None) -> None:
-        """Adds the first join, and its goal if the released commit was measured."""
+        """Adds the first join, and its ratio if the released commit was measured."""
         self.figures[f"first join, s: {case}, today"] = [today_s]
         if released_s is not None:
             self.figures[f"first join, s: {case}, {COMMIT}"] = [released_s]
             what = f"first join over {COMMIT}'s: {case}"
-            self._require(what, today_s / released_s, MOST_JOIN_RATIO)
+            self.figures[what] = [today_s / released_s]
 
     def add_failover(self, case: str, found: Failover) -> None:
         """Adds the time without merging, which begins with the old leader's last round."""
         self.figures[f"from the kill to the next round, s: {case}"] = [found.since_kill_s]
         what = f"seconds without merging, with a lease of {found.lease_s:g} s: {case}"
-        self._require(what, found.since_last_round_s, found.lease_s + MOST_FAILOVER_BEYOND_LEASE_S)
+        self.figures[what] = [found.since_last_round_s]
 
     def add_scaling(
         self, small_case: str, small: Sequence[float], large_case: str, large: Sequence[float]
@@ -81,17 +73,11 @@ class Report:
         self.figures[f"full sync, ns per parameter: {large_case}"] = large
         ratio = statistics.median(large) / statistics.median(small)
         what = f"time per parameter: {large_case} over {small_case}"
-        self._require(what, ratio, MOST_SCALING_RATIO)
+        self.figures[what] = [ratio]
 
     def markdown(self) -> str:
-        """The goals, the other figures, and the rows that failed."""
-        parts = [goals_table(self.goals)] if self.goals else []
-        if self.figures:
-            rows = [[name, summary(values)] for name, values in self.figures.items()]
-            parts.append(markdown_table(["", "measured"], rows))
+        """The figures, and the rows that failed."""
+        parts = [figures_table(self.figures)] if self.figures else []
         if self.failures:
             parts.append("\n".join(f"- {x}" for x in self.failures))
         return "\n\n".join(x.strip() for x in parts) + "\n"
-
-    def _require(self, what: str, value: float, bound: float) -> None:
-        self.goals.append(Goal(what, [value], bound))

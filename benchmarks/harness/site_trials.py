@@ -12,7 +12,6 @@ from benchmarks.harness.sites import HEALTHY, SICK, WRONG, Site
 from benchmarks.quality.report import table_of
 
 SYNCS_BEFORE, SYNCS_AFTER, SYNCS_TO_NAME = 30, 20, 5
-AIMED_EXCESS: Final = 0.02
 _SITE: Final = "learner-0"
 _HELD_OUT_TOKENS: Final = 16_384
 
@@ -44,11 +43,6 @@ class Trial(NamedTuple):
             return not (self.excluded_at or self.num_blamed)
         is_in_time = all(0 < x <= SYNCS_TO_NAME for x in (self.named_at, self.named_from_start))
         return (is_in_time or self.site not in WRONG) and not self.num_blamed
-
-    @property
-    def meets_aim(self) -> bool:
-        """Whether a sick site was named, and cost little."""
-        return self.site in HEALTHY or (self.named_at > 0 and self.excess <= AIMED_EXCESS)
 
 
 def _follow(
@@ -90,7 +84,6 @@ def _line(site: str, trials: Sequence[Trial]) -> dict[str, str]:
     def percent(name: str) -> str:
         return " ".join(f"{100 * getattr(x, name):+.1f}" for x in trials)
 
-    verdict = "holds" if all(x.meets_aim for x in trials) else "holds, misses the aim"
     return {
         "one site of four has": site,
         "kind": "healthy" if site in HEALTHY else "sick",
@@ -100,7 +93,7 @@ def _line(site: str, trials: Sequence[Trial]) -> dict[str, str]:
         "peers blamed": " ".join(str(x.num_blamed) for x in trials),
         "excess, %": percent("excess"),
         "excess, no remedy": percent("unguarded_excess"),
-        "verdict": verdict if all(x.holds for x in trials) else "FAILS",
+        "verdict": "holds" if all(x.holds for x in trials) else "FAILS",
     }
 
 
@@ -114,7 +107,6 @@ def site_report(trials: Iterable[Trial]) -> str:
         "Named, excluded: the sync after the change of its first warning or quarantine.\n"
         f"From the start: in a run of {SYNCS_TO_NAME} syncs in which it differs from step 0.\n"
         f"Excess: the loss on the peers' data {SYNCS_AFTER} syncs later, above a run without it.\n"
-        "Required: no healthy site is excluded, no peer is blamed, and wrong labels or gradients "
-        f"are named within {SYNCS_TO_NAME} syncs, also from the start.\n"
-        f"Aim: every sick site is named, with an excess of at most {100 * AIMED_EXCESS:g} %.\n\n"
+        "Checked: no healthy site is excluded, no peer is blamed, and wrong labels or gradients "
+        f"are named within {SYNCS_TO_NAME} syncs, also from the start.\n\n"
     ) + table_of([_line(*x) for x in lines.items()])

@@ -310,7 +310,7 @@ def main(millions: float, fragments: int) -> None:
         restored=restored,
     )
     for claim, holds in claims.items():
-        print("holds: " if holds else "MISSED:", claim)
+        print("holds: " if holds else "FAILS: ", claim)
     sys.exit(not all(claims.values()))
 
 

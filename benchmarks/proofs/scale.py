@@ -46,7 +46,7 @@ def main() -> int:
         "1,000 learners take part": many.merging.participation > 0.95,
     }
     for words, holds in promises.items():
-        print("holds: " if holds else "MISSED:", words)
+        print("holds: " if holds else "FAILS: ", words)
     return int(not all(promises.values()))
 
 

@@ -157,7 +157,7 @@ def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
         print((out / "chaos.md").read_text())
         claims = judge(disturbed, calm, out / "chaos.json")
     for claim, holds in claims.items():
-        print("holds: " if holds else "MISSED:", claim)
+        print("holds: " if holds else "FAILS: ", claim)
     sys.exit(not all(claims.values()))
 
 

@@ -149,15 +149,15 @@ def _side_by_side(run: Run) -> list[Cell]:
 
 
 def cells_of(form: Form) -> list[Cell]:
-    """The goal first, then models and trends, then int4 and what was tried, the costly last."""
+    """The headline first, then models and trends, then int4 and what was tried, the costly last."""
     usual = Run(model=DENSE, steps=form.horizon * H, batch=form.batches[0], learners=4)
     longest = replace(usual, steps=form.horizons[-1] * H)
     others = [replace(usual, model=x) for x in (MOE, VISION)]
-    goal, int4, churn = _side_by_side(longest)
+    calm, int4, churn = _side_by_side(longest)
     calm_4, int4_4, churn_4 = zip(*map(_side_by_side, others), strict=True)
     eights = [replace(x, learners=8) for x in (usual, *others)]
     calm_8, int4_8, churn_8 = zip(*map(_side_by_side, eights), strict=True)
-    cells = [goal, churn, *calm_4, _side_by_side(usual)[0], calm_8[0]]
+    cells = [calm, churn, *calm_4, _side_by_side(usual)[0], calm_8[0]]
     cells += [Cell(HORIZON, "M = 4", replace(usual, steps=x * H)) for x in form.horizons]
     cells += [Cell(BATCH, "M = 4", replace(usual, batch=x)) for x in sorted(form.batches)]
     cells += [int4, *int4_4]

@@ -116,7 +116,7 @@ def table_of(lines: Sequence[Mapping[str, str]]) -> str:
 
 
 def markdown(form: Form, complete: Complete) -> str:
-    """The goals, and every table that has a line."""
+    """The headlines, and every table that has a line."""
     cells = cells_of(form)
     parts = [
         f"{len(complete)} of {len(cells)} cells. Held-out nats per byte or image; mean and "

@@ -16,7 +16,7 @@ from benchmarks.harness.output import publish
 from benchmarks.peers.environments import environments_option, version_of
 from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import MOST_LIVES, STREAMED_FRAGMENTS, SYNC_INTERVAL, Job
-from benchmarks.speed.measuring import Goal, bars, goals_table, summary
+from benchmarks.speed.measuring import bars, figures_table, summary
 from diloco_fleet.report.text import markdown_table
 
 SYSTEMS: Final = {OURS: (OURS, 5.0), "torchft": ("torchft", 5.0), "torchft-1s": ("torchft", 1.0)}
@@ -107,15 +107,15 @@ def measure(calm: Fleet, rough: Fleet, num_kills: int, every_s: float) -> Figure
 
 
 def tables(found: Mapping[str, Figures]) -> list[str]:
-    """Figures and the goal, as Markdown."""
+    """The figures, as Markdown."""
     rows = [
         [key, *(summary(x[key]) if x[key] else "never" for x in found.values())]
         for key in found[OURS]
     ]
     # Merges are applied between steps, so a gap is a whole number of those.
     longer = round((max(found[OURS][GAP]) - max(found[OURS][CALM_GAP])) / STEP_S)
-    goal = Goal("ours: longest gap beyond the undisturbed run's, inner steps", [longer], 0)
-    return [markdown_table(["", *found], rows), goals_table([goal])]
+    excess = {"ours: longest gap beyond the undisturbed run's, inner steps": [longer]}
+    return [markdown_table(["", *found], rows), figures_table(excess)]
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})

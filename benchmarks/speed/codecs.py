@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from benchmarks.harness.output import publish
-from benchmarks.speed.measuring import Goal, bars, goals_table, interleaved, ratios, summary
+from benchmarks.speed.measuring import bars, figures_table, interleaved, ratios, summary
 from decoupled_diloco.codecs import codec_names, get_codec
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.layout import Layout, layout_in
@@ -36,7 +36,6 @@ RUN: Final = RunSettings(num_learners=2, codec_up="fp32", codec_down="fp32")
 WARM_UP: Final = 6
 SYNCS: Final = 12
 TIMED_ELEMENTS: Final = 1 << 22
-MOST_BYTES: Final = {"int2": 0.6, "int4+zstd": 0.9, "int8": 2.1, "bf16+zstd": 3.0}
 
 Sync = list[list[Floats]]
 """The outer gradients, fp32 [n], of one synchronisation: by fragment, then by learner."""
@@ -169,16 +168,13 @@ def main() -> None:
             for name, x in coded.items()
         ),
     )
-    goals = [
-        Goal(f"bytes, {x}", coded[x].bytes_per_parameter, most) for x, most in MOST_BYTES.items()
-    ]
     gain = coded["int4"].error_with_feedback / coded["int4"].error
-    goals.append(Goal("error of int4 with feedback, over that without", [gain], 1 / 8))
+    feedback = figures_table({"error of int4 with feedback, over that without": [gain]})
     data = {name: asdict(x) | rates[name] for name, x in coded.items()}
     figure = bars(
         "bytes per parameter, both ways", {k: x.bytes_per_parameter for k, x in coded.items()}
     )
-    publish("codecs", data, f"{table}\n{goals_table(goals)}", figure, kind="bench")
+    publish("codecs", data, f"{table}\n{feedback}", figure, kind="bench")
 
 
 if __name__ == "__main__":

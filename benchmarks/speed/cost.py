@@ -157,10 +157,10 @@ def main(*, released: bool, write: bool, **options: Any) -> None:  # noqa: ANN40
         stack.callback(signal.signal, signal.SIGTERM, previous)
         is_compared = released and not {"cpu", "join"}.isdisjoint(plan.rows)
         report = Benchmark(plan, _released_source(stack) if is_compared else None).run()
-    if write and report.goals:
-        shares = {x.what: [value / x.bound for value in x.values] for x in report.goals}
+    if write and report.figures:
+        sizes = {name: x for name, x in report.figures.items() if "bytes per parameter" in name}
         data = {**asdict(plan), **asdict(report)}
-        publish("cost", data, report.markdown(), bars("share of the bound", shares), kind="bench")
+        publish("cost", data, report.markdown(), bars("bytes per parameter", sizes), kind="bench")
     else:
         print(report.markdown())
     if report.failures:

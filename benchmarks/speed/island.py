@@ -18,7 +18,7 @@ from benchmarks.harness.released import ROOT
 from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.island.launch import rank_variables
 from benchmarks.peers.environments import environments_option, is_installed, version_of
-from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
+from benchmarks.speed.measuring import bars, ratios, summary
 from diloco_fleet.local.plan import free_ports
 from diloco_fleet.report.text import markdown_table
 
@@ -29,10 +29,8 @@ LABELS: Final = {
     "cpu": "CPU, ns per parameter and sync",
     "step": "training thread's CPU inside `step`, ns per parameter and sync",
 }
-BOUNDS: Final = {"memory": 0.35, "cpu": 0.75, "step": 0.5}
+BOUNDS: Final = {OURS: {"memory": 0.35, "cpu": 0.75, "step": 0.5}, ZERO: {"memory": 0.4}}
 """For the busiest of `RANKS` ranks over a single rank."""
-ZERO_BOUND: Final = 0.4
-"""Likewise, for the memory under ZeRO 3."""
 _ZERO_PYTHON: Final = ROOT / ".make/engines/bin/python"
 _STEP_S_PER_MILLION: Final = 1e-3
 _MIN_STEP_S: Final = 0.02
@@ -78,27 +76,39 @@ def busiest(repeats: Repeats, key: str) -> list[float]:
     return [max(rank[key] for rank in ranks) for ranks in repeats]
 
 
-def report(seen: Mapping[str, Mapping[int, Repeats]]) -> tuple[str, list[Goal]]:
-    """Returns the table of all systems, by their numbers of ranks, and our goals."""
-    rows, goals = [], []
-    for key, label in LABELS.items():
-        for system, by_ranks in seen.items():
-            one, many = (busiest(by_ranks[count], key) for count in (1, RANKS))
-            name = "this project" if system == OURS else version_of(system)
-            rows.append([label, name, *map(summary, (one, many, ratios(many, one)))])
-            if system == OURS:
-                what = f"{label.partition(',')[0]}: {RANKS} ranks over 1"
-                goals.append(Goal(what, ratios(many, one), BOUNDS[key]))
-    return markdown_table(["busiest rank", "", "1 rank", f"{RANKS} ranks", "ratio"], rows), goals
+def shares(by_ranks: Mapping[int, Repeats], key: str) -> list[float]:
+    """Returns the figure of the busiest of `RANKS` ranks over a single rank's, in each repeat."""
+    return ratios(busiest(by_ranks[RANKS], key), busiest(by_ranks[1], key))
 
 
-def zero_report(by_ranks: Mapping[int, Repeats]) -> tuple[str, list[Goal]]:
-    """Returns the table and the goal for the memory under ZeRO 3."""
-    one, many = (busiest(by_ranks[count], "memory") for count in (1, RANKS))
-    row = [LABELS["memory"], *map(summary, (one, many, ratios(many, one)))]
-    table = markdown_table(["busiest rank", "1 rank", f"{RANKS} ranks", "ratio"], [row])
-    what = f"memory beyond the model: {RANKS} ranks over 1"
-    return table, [Goal(what, ratios(many, one), ZERO_BOUND)]
+def _cells(by_ranks: Mapping[int, Repeats], key: str) -> list[str]:
+    columns = busiest(by_ranks[1], key), busiest(by_ranks[RANKS], key), shares(by_ranks, key)
+    return [summary(x) for x in columns]
+
+
+def table(seen: Mapping[str, Mapping[int, Repeats]]) -> str:
+    """Returns the table of all systems, by their numbers of ranks."""
+    rows = [
+        [label, "this project" if system == OURS else version_of(system), *_cells(by_ranks, key)]
+        for key, label in LABELS.items()
+        for system, by_ranks in seen.items()
+    ]
+    return markdown_table(["busiest rank", "", "1 rank", f"{RANKS} ranks", "ratio"], rows)
+
+
+def zero_table(by_ranks: Mapping[int, Repeats]) -> str:
+    """Returns the table of the memory under ZeRO 3."""
+    row = [LABELS["memory"], *_cells(by_ranks, "memory")]
+    return markdown_table(["busiest rank", "1 rank", f"{RANKS} ranks", "ratio"], [row])
+
+
+def beyond_bounds(system: str, by_ranks: Mapping[int, Repeats]) -> list[str]:
+    """Describes each median of `shares` that exceeds its bound."""
+    return [
+        f"{system}: the ratio for {key} is above {bound:g}"
+        for key, bound in BOUNDS[system].items()
+        if statistics.median(shares(by_ranks, key)) > bound
+    ]
 
 
 @click.command(help=__doc__)
@@ -111,7 +121,7 @@ def zero_report(by_ranks: Mapping[int, Repeats]) -> tuple[str, list[Goal]]:
 def main(
     millions: float, repeats: int, environments: Path, *, only: str, torchft: bool, write: bool
 ) -> None:
-    """Measures and publishes. Exits with 1 if a goal is missed."""
+    """Measures and publishes. Exits with 1 if a ratio exceeds its bound."""
     if torchft and only != ZERO and not is_installed(environments, TORCHFT):
         raise click.ClickException("torchft is not installed; run make peers, or pass --no-torchft")
 
@@ -122,24 +132,27 @@ def main(
                 found.append(measure(system, count, millions, environments))
         return by_ranks
 
-    def show(name: str, model: str, seen: dict, table: str, goals: list[Goal]) -> bool:
-        parts = [f"{millions:g}M parameters in {model}, H = 24.", table, goals_table(goals)]
-        markdown = "\n\n".join(x.strip() for x in parts) + "\n"
+    def show(name: str, model: str, system: str, seen: dict, figures: str) -> None:
+        markdown = f"{millions:g}M parameters in {model}, H = 24.\n\n{figures}"
         if write:
-            figure = bars("the busiest rank's share", {x.what: x.values for x in goals})
+            found = {LABELS[x].partition(",")[0]: shares(seen[system], x) for x in BOUNDS[system]}
+            figure = bars("the busiest rank's share", found)
             publish(name, {"millions": millions, **seen}, markdown, figure, kind="bench")
         else:
             print(markdown)
-        return any(statistics.median(x.values) > x.bound for x in goals)
 
-    is_missed = False
+    failures = []
     if only != ZERO:
         seen = {system: pairs(system) for system in ((OURS, TORCHFT) if torchft else (OURS,))}
-        is_missed |= show("island", "fp32 under FSDP2", seen, *report(seen))
+        show("island", "fp32 under FSDP2", OURS, seen, table(seen))
+        failures += beyond_bounds(OURS, seen[OURS])
     if only != "fsdp":
-        seen, model = {ZERO: pairs(ZERO)}, "bf16 with fp32 master weights under ZeRO 3"
-        is_missed |= show("island-zero", model, seen, *zero_report(seen[ZERO]))
-    sys.exit(is_missed)
+        seen = {ZERO: pairs(ZERO)}
+        model = "bf16 with fp32 master weights under ZeRO 3"
+        show("island-zero", model, ZERO, seen, zero_table(seen[ZERO]))
+        failures += beyond_bounds(ZERO, seen[ZERO])
+    if failures:
+        raise click.ClickException("\n".join(failures))
 
 
 if __name__ == "__main__":

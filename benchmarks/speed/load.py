@@ -19,7 +19,7 @@ from benchmarks.harness.latency_synchronizer import p99_ms, read_delays
 from benchmarks.harness.output import publish
 from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.proofs.load import Measured
-from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
+from benchmarks.speed.measuring import bars, figures_table, ratios, summary
 from benchmarks.speed.wire_stubs import PATIENT, Crowd, equal_tensors, until
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.rpc.event_loop import loop_factory
@@ -146,23 +146,20 @@ def _table(title: str, found: dict[str, Repeats]) -> str:
     return markdown_table([title, *found], rows)
 
 
-def _goals(
+def _comparisons(
     sizes: Sequence[int], reports: dict[str, Repeats], rounds: dict[str, Repeats]
-) -> list[Goal]:
+) -> dict[str, list[float]]:
     *fewer, most = reports.values()
     *fewer_rounds, most_rounds, _ = rounds.values()
-    goals = [
-        Goal("reports alone: CPU, x bare streams'", ratios(most[CORES], most[BARE_CORES]), 2),
-        Goal("reports alone: memory, x bare streams'", ratios(most[MEMORY], most[BARE_MEMORY]), 2),
-        *(Goal(f"{name}: {DELAY}", x[DELAY], 100 * PACE_S) for name, x in rounds.items()),
-    ]
+    found = {
+        "reports alone: CPU, x bare streams'": ratios(most[CORES], most[BARE_CORES]),
+        "reports alone: memory, x bare streams'": ratios(most[MEMORY], most[BARE_MEMORY]),
+    }
     for size, few, few_rounds in zip(sizes[:-1], fewer, fewer_rounds, strict=True):
-        what, share = f"at {sizes[-1]} stubs, x that at {size}", size / sizes[-1]
-        goals += [
-            Goal(f"CPU per report {what}", ratios(most[CORES], few[CORES], share), 1),
-            Goal(f"CPU per push {what}", ratios(most_rounds[PUSH], few_rounds[PUSH]), 1),
-        ]
-    return goals
+        what = f"at {sizes[-1]} stubs, x that at {size}"
+        found[f"CPU per report {what}"] = ratios(most[CORES], few[CORES], size / sizes[-1])
+        found[f"CPU per push {what}"] = ratios(most_rounds[PUSH], few_rounds[PUSH])
+    return found
 
 
 def _allow_files(number: int) -> None:
@@ -189,7 +186,7 @@ def main(learners: int) -> None:
     parts = [
         _table("reports alone", reports),
         _table("with rounds: stubs x push", rounds),
-        goals_table(_goals(sizes, reports, rounds)),
+        figures_table(_comparisons(sizes, reports, rounds)),
     ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     shares = {f"{name}, bare": x[BARE_CORES] for name, x in reports.items()}

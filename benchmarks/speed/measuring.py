@@ -1,11 +1,10 @@
-"""Shared parts of the benchmarks: interleaved repeats, ratios within a repeat, goals, plots."""
+"""Shared parts of the benchmarks: interleaved repeats, ratios within a repeat, tables, plots."""
 
 from __future__ import annotations
 
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from diloco_fleet.report.plots import new_figure
@@ -43,24 +42,9 @@ def summary(values: Sequence[float]) -> str:
     return f"{median} ({low} to {high})" if len(values) > 1 else median
 
 
-@dataclass(frozen=True, slots=True)
-class Goal:
-    """A bound for the median of ``values``: an upper one, unless ``is_least``."""
-
-    what: str
-    values: Sequence[float]
-    bound: float
-    is_least: bool = False
-
-    def row(self) -> list[str]:
-        """Its line of `goals_table`."""
-        wanted = f"at {'least' if self.is_least else 'most'} {self.bound:g}"
-        return [self.what, summary(self.values), wanted]
-
-
-def goals_table(goals: Sequence[Goal]) -> str:
-    """Goals beside what was measured, as Markdown."""
-    return markdown_table(["", "measured", "goal"], [x.row() for x in goals])
+def figures_table(figures: Mapping[str, Sequence[float]]) -> str:
+    """A Markdown table with the `summary` of each figure's repeats."""
+    return markdown_table(["", "measured"], [[name, summary(x)] for name, x in figures.items()])
 
 
 def bars(label: str, values: Mapping[str, Sequence[float]]) -> Figure:

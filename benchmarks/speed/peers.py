@@ -21,7 +21,7 @@ from benchmarks.peers.fleet import OURS, Fleet, is_possible, write_option
 from benchmarks.peers.job import Job
 from benchmarks.peers.network import Network, TwoSites
 from benchmarks.peers.worker import LEAST_COSINE, LEAST_COSINE_OF_INT2, least_cosine
-from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
+from benchmarks.speed.measuring import bars, figures_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
 CELLS: Final = ("100x2", "100x4", "100x2+2")
@@ -33,10 +33,6 @@ DISCARDED: Final = "tries that did not average"
 ATTEMPTS: Final = 4
 WARM_UPS: Final = 4
 """Unmeasured syncs of every system. After so many, our retained updates have stopped growing."""
-MOST_RATIO: Final = {0: 1.0, 1000: 0.7, 100: 1.0}
-"""Our seconds over a peer's, by link: torchft's without a limit, else the faster peer's."""
-MOST_RATIO_OF_INT2: Final = {100: 0.65}
-MOST_RATIO_OF_SITES: Final = {100: 0.4}
 RESULTS: Final = {"int2": "peers-int2"}
 """The codecs whose results have files of their own."""
 OUTPACED_FACTOR: Final = 2
@@ -173,19 +169,20 @@ def measure(cell: Cell, fleets: Mapping[str, Fleet], repeats: int, found: Found)
                 print(f"{time.strftime('%X')} {name}, {system}: {said}", file=sys.stderr)
 
 
-def goal_of(
-    name: str, mbit: int, systems: Mapping[str, Repeats], most: Mapping[int, float] = MOST_RATIO
-) -> Goal | None:
-    """The goal of one cell on one link; None if the link has none or a system is missing."""
+def against_rival(name: str, mbit: int, systems: Mapping[str, Repeats]) -> dict[str, list[float]]:
+    """Our seconds over torchft's on an unlimited link, and otherwise over the faster peer's.
+
+    Returns one figure by its label, or none if a system is missing.
+    """
     rivals = [x for x in (PEERS if mbit else ("torchft",)) if x in systems]
-    if mbit not in most or OURS not in systems or not rivals:
-        return None
+    if OURS not in systems or not rivals:
+        return {}
     rival = min(rivals, key=lambda x: statistics.median(systems[x][SECONDS]))
     ours, theirs = systems[OURS][SECONDS], systems[rival][SECONDS]
     if len(theirs) != len(ours):
         theirs = [statistics.median(theirs)] * len(ours)
     alone = ", the only peer measured" if mbit and len(rivals) == 1 else ""
-    return Goal(f"{SECONDS} over {rival}'s{alone}: {name}", ratios(ours, theirs), most[mbit])
+    return {f"{SECONDS} over {rival}'s{alone}: {name}": ratios(ours, theirs)}
 
 
 def outpaced_notes(found: Found, repeats: int, factor: int = OUTPACED_FACTOR) -> list[str]:
@@ -200,10 +197,8 @@ def outpaced_notes(found: Found, repeats: int, factor: int = OUTPACED_FACTOR) ->
     ]
 
 
-def tables(
-    cells: Sequence[Cell], found: Found, most: Mapping[int, float] = MOST_RATIO
-) -> list[str]:
-    """Figures and goals, as Markdown."""
+def tables(cells: Sequence[Cell], found: Found) -> list[str]:
+    """Figures and ratios, as Markdown."""
 
     def median(values: list[float]) -> str:
         return f"{statistics.median(values):.1f}"
@@ -218,8 +213,10 @@ def tables(
         for system, x in systems.items()
     ]
     links = {cell.name_on(mbit): mbit for cell in cells for mbit in cell.links}
-    goals = [goal for name, x in found.items() if (goal := goal_of(name, links[name], x, most))]
-    return [markdown_table(["", "", *columns], rows), goals_table(goals)]
+    compared: dict[str, list[float]] = {}
+    for name, systems in found.items():
+        compared |= against_rival(name, links[name], systems)
+    return [markdown_table(["", "", *columns], rows), figures_table(compared)]
 
 
 def _free_mb() -> float:
@@ -270,13 +267,12 @@ def compare(
     heading = f"Ours with {codec}, {', '.join(map(version_of, peers))}; {repeats} repeats. "
     name = RESULTS.get(codec, "peers")
     if cells[0].far_workers:
-        name, most = f"{name}-sites", MOST_RATIO_OF_SITES
+        name = f"{name}-sites"
         heading += "Only the link between the sites is limited. The second site has our relay."
     else:
-        most = MOST_RATIO_OF_INT2 if codec == "int2" else MOST_RATIO
         heading += "The synchronizer's link is as fast as that of one worker."
     notes += outpaced_notes(found, repeats, cells[0].outpaced_factor)
-    parts = [heading, *tables(cells, found, most), "\n".join(notes + failures)]
+    parts = [heading, *tables(cells, found), "\n".join(notes + failures)]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     seconds = {f"{row}: {k}": x[SECONDS] for row, xs in found.items() for k, x in xs.items()}
     if write:

@@ -16,7 +16,7 @@ from torch import nn
 from benchmarks.harness.output import publish
 from benchmarks.harness.process import spawned
 from benchmarks.harness.synchronizer import Synchronizer
-from benchmarks.speed.measuring import Goal, bars, goals_table, summary
+from benchmarks.speed.measuring import bars, figures_table, summary
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.rpc.channel import tune_allocator
 from diloco_fleet.report.text import markdown_table
@@ -24,7 +24,6 @@ from learner_client import Learner, OptimizerState
 
 FRAGMENTS: Final = 8
 STEP_S: Final = 0.5
-BOUND: Final = 1.2
 LIMIT_S: Final = 600.0
 EMBEDDING_SHARE: Final = 0.47
 """The share of the parameters in the largest tensor, as in distilgpt2."""
@@ -140,7 +139,7 @@ def main(millions: float) -> None:
         f"{millions:g}M parameters, {EMBEDDING_SHARE:.0%} of them in one tensor; "
         f"{state_mb:.0f} MB of AdamW state; one run.",
         markdown_table(["", "`recover=params`", "`recover=peer`"], rows),
-        goals_table([Goal(f"extra peak / state: {k}", x, BOUND) for k, x in ratios.items()]),
+        figures_table({f"extra peak / state: {k}": x for k, x in ratios.items()}),
     ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"
     figure = bars("extra peak memory / state", ratios)

@@ -18,7 +18,7 @@ import click
 from benchmarks.cost.fleet import running
 from benchmarks.cost.measurements import LEARNERS
 from benchmarks.harness.released import ROOT, extract
-from benchmarks.speed.measuring import Goal, goals_table, summary
+from benchmarks.speed.measuring import summary
 from diloco_fleet.report.text import markdown_table
 
 COMMIT: Final = "491cb66"
@@ -49,10 +49,10 @@ def sync_seconds(
     return seconds
 
 
-def goal_for(case: str, today: Sequence[float], released: Sequence[float]) -> Goal:
-    """Allows today's median to exceed the release's by the interquartile range of its syncs."""
+def limit_s(released: Sequence[float]) -> float:
+    """The slowest median that passes: the release's, plus its interquartile range."""
     low, median, high = statistics.quantiles(released, n=4)
-    return Goal(f"full sync, s: {case}", today, round(median + high - low, 4))
+    return round(median + high - low, 4)
 
 
 def _build_release(stack: ExitStack) -> Path:
@@ -82,7 +82,8 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
     """Measures and prints."""
     if released is not None and not any(released.glob("protos/decoupled_diloco/kernels/*.so")):
         raise click.ClickException(f"{released} has no C kernels; run `make kernels` there")
-    goals, rows = [], []
+    rows = []
+    slower = []
     with ExitStack() as stack:
         # SIGTERM must unwind the stacks too, because they remove gigabytes of stores.
         previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -91,11 +92,13 @@ def main(codecs: Sequence[str], millions: float, turns: int, released: Path | No
         for codec in codecs:
             case = f"{millions:g}M x {LEARNERS}, {codec}"
             today, before = sync_seconds(sources, millions, codec, turns)
-            goals.append(goal_for(case, today, before))
+            if statistics.median(today) > limit_s(before):
+                slower.append(f"{case}: a full sync takes more than {limit_s(before):g} s")
             ratio = statistics.median(today) / statistics.median(before)
             rows.append([case, summary(today), summary(before), f"{ratio:.2f}"])
-    print(goals_table(goals), markdown_table(["", "today", COMMIT, "ratio"], rows), sep="\n")
-    sys.exit(any(statistics.median(x.values) > x.bound for x in goals))
+    print(markdown_table(["full sync, s", "today", COMMIT, "ratio"], rows))
+    if slower:
+        raise click.ClickException("\n".join(slower))
 
 
 if __name__ == "__main__":

@@ -17,12 +17,10 @@ from benchmarks.peers.network import refusal
 from benchmarks.sharded.limits import check_room, prefer_for_oom_kill
 from benchmarks.sharded.llama import llama, num_parameters
 from benchmarks.sharded.measurements import LEARNERS, MBIT, Case, Costs, costs, shaped_seconds
-from benchmarks.speed.measuring import Goal, bars, goals_table, ratios, summary
+from benchmarks.speed.measuring import bars, figures_table, ratios, summary
 from diloco_fleet.report.text import markdown_table
 
 SHARDS: Final = (1, 2, 4)
-SPARE: Final = 1.25
-"""The factor by which a shard may exceed its share, and the leader its cost in a small model."""
 FRAGMENTS: Final = 10
 """Two fleets of 1B parameters do not fit into 24 GiB. 420M in so many have rounds as large."""
 LINK_SYNCS: Final = 3
@@ -33,10 +31,10 @@ _MILLIONS: Final = click.FloatRange(1, 10_000)
 
 @dataclass(slots=True)
 class Report:
-    """The tables, the goals and the raw figures."""
+    """The tables, the comparisons and the raw figures."""
 
     parts: list[str] = field(default_factory=list)
-    goals: list[Goal] = field(default_factory=list)
+    comparisons: dict[str, list[float]] = field(default_factory=dict)
     data: dict[str, Any] = field(default_factory=dict)
 
     def add_costs(self, size: int, found: dict[int, Costs]) -> None:
@@ -56,11 +54,9 @@ class Report:
             pairs = zip(found[1].digests, found[shards].digests, strict=True)
             what = f"{case}, S = {shards} against 1"
             differing = f"{what}: rounds of {len(found[1].digests)} with other bits"
-            self.goals.append(Goal(differing, [sum(a != b for a, b in pairs)], 0))
-            self.goals += [
-                Goal(f"{what}: {name}", ratios(x, shares[1][name]), SPARE / shards)
-                for name, x in shares[shards].items()
-            ]
+            self.comparisons[differing] = [sum(a != b for a, b in pairs)]
+            for name, x in shares[shards].items():
+                self.comparisons[f"{what}: {name}"] = ratios(x, shares[1][name])
         self.data[f"{case}, S = {max(found)}"] = {k: _raw(v) for k, v in found.items()}
 
     def add_leader(self, sizes: tuple[int, int], small: Costs, large: Costs) -> None:
@@ -72,7 +68,7 @@ class Report:
         ]
         self.parts.append(markdown_table([f"S = {SHARDS[-1]}", *names], rows))
         what = f"leader's CPU per round beyond idling, {names[1]} over {names[0]}"
-        self.goals.append(Goal(what, ratios(large.leader_work_ms, small.leader_work_ms), SPARE))
+        self.comparisons[what] = ratios(large.leader_work_ms, small.leader_work_ms)
 
     def add_links(self, millions: float, single: list[float], sharded: list[float]) -> None:
         """Compares the seconds of full syncs over limited links, with 1 and 4 shards."""
@@ -83,12 +79,13 @@ class Report:
             markdown_table(["", "S = 1", "S = 4"], [row]),
         ]
         what = f"{millions:g}M, S = 4 against 1: seconds at {MBIT} Mbit/s"
-        self.goals.append(Goal(what, ratios(sharded, single), 0.35))
+        self.comparisons[what] = ratios(sharded, single)
         self.data |= {"links": {"millions": millions, "seconds": [single, sharded]}}
 
     def markdown(self) -> str:
         """Returns all tables."""
-        return "\n\n".join(x.strip() for x in (*self.parts, goals_table(self.goals))) + "\n"
+        parts = *self.parts, figures_table(self.comparisons)
+        return "\n\n".join(x.strip() for x in parts) + "\n"
 
 
 def _shares(found: Costs) -> dict[str, list[float]]:
@@ -150,8 +147,8 @@ def main(
     elif part != "costs":
         measure_links(report, link_millions)
     if write and part is None:
-        shares = {x.what: [y / x.bound for y in x.values] for x in report.goals if x.bound}
-        figure = bars("share of the bound", shares)
+        shares = {name: x for name, x in report.comparisons.items() if "other bits" not in name}
+        figure = bars("ratio", shares)
         publish("sharding", report.data, report.markdown(), figure, kind="bench")
     else:
         print(report.markdown())

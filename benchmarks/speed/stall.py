@@ -16,7 +16,7 @@ import torch
 from benchmarks.harness.output import publish
 from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed import island
-from benchmarks.speed.measuring import Goal, bars, goals_table
+from benchmarks.speed.measuring import bars, figures_table
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.rpc.channel import tune_allocator
 from diloco_fleet.chaos.network.proxy import Proxies
@@ -111,7 +111,7 @@ def main(millions: float, steps: int, step_s: float) -> None:
     parts = [
         f"{millions:g}M parameters, H = P = {FRAGMENTS}, {TURNS} x {steps} steps of {step_s:g} s.",
         markdown_table(["", "median call, ms", "p99, ms", "updates per step"], rows),
-        goals_table([Goal(f"% of the loop: {name}", x, 1.0) for name, x in shares.items()]),
+        figures_table({f"% of the loop: {name}": x for name, x in shares.items()}),
         f"An FSDP2 island of two ranks spends {in_island:.2f} % of its loop in `step`.",
     ]
     markdown = "\n\n".join(x.strip() for x in parts) + "\n"

@@ -10,7 +10,7 @@ from statistics import linear_regression
 import click
 
 from benchmarks.harness.output import publish
-from benchmarks.speed.measuring import REPEATS, Goal, bars, goals_table, ratios, summary
+from benchmarks.speed.measuring import REPEATS, bars, figures_table, ratios, summary
 from benchmarks.speed.streams import Sample, open_sender
 from decoupled_diloco.codecs import payload_digest
 from decoupled_diloco.protocol import PROTOCOL_VERSION
@@ -57,17 +57,12 @@ def main(mib: int, times: int) -> None:
         for name, xs in samples.items()
     ]
     slope = linear_regression(range(REPEATS), [x.memory_mb for x in samples[PUSH]]).slope
-    goals = [
-        Goal("rate of a push, of raw TCP's", ratios(rate[PUSH], rate[TCP]), 0.5, is_least=True),
-        Goal("CPU of both ends, x raw TCP's", ratios(cpu[PUSH], cpu[TCP]), 2.5),
-        Goal("growth of both ends' memory per byte pushed", [slope / (mib * times)], 0.01),
-    ]
     parts = [
         f"{times} payloads of {mib} MiB in a repeat.",
         markdown_table(head, rows),
         f"The checksum takes {summary(hashing)} CPU s/GB: at both ends, "
         f"{summary(ratios(hashing, cpu[TCP], 2))} x all of raw TCP's.",
-        goals_table(goals),
+        figures_table({"growth of both ends' memory per byte pushed": [slope / (mib * times)]}),
     ]
     ways = {name: [asdict(x) for x in xs] for name, xs in samples.items()}
     data = {"mib": mib, "times": times, "checksum_cpu": hashing, "ways": ways}

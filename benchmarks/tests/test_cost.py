@@ -25,8 +25,8 @@ FOOTPRINT = Footprint(
 )
 
 
-def goals(report):
-    return [(*x.values, x.bound) for x in report.goals]
+def figures(report, words):
+    return [values[0] for name, values in report.figures.items() if words in name]
 
 
 def invoke(arguments):
@@ -53,7 +53,7 @@ def test_round_times_skip_other_events_and_an_unfinished_line(tmp_path):
     assert Server(None, "", journal).round_times() == [2]
 
 
-def test_each_row_has_its_value_and_bound():
+def test_each_row_has_its_value():
     report = Report()
     report.add_cpu("case", Cpu(10, 1, 1), Cpu(50, 9, 9))
     report.add_traffic("case", FOOTPRINT)
@@ -61,22 +61,16 @@ def test_each_row_has_its_value_and_bound():
     report.add_join("case", 10, 40)
     report.add_failover("case", Failover(since_last_round_s=5.1, since_kill_s=4.9, lease_s=3))
     report.add_scaling("small", [4, 4, 9], "large", [5, 6, 7])
-    assert goals(report) == [
-        (0.2, 0.25),
-        *[(3.5, 3.5), (3.6, 3.5), (2.0, 3.5)],
-        *[(17, 17), (18, 17)],
-        (0.25, 0.33),
-        (5.1, 5),
-        (1.5, 1.2),
-    ]
-    assert "| 5.1 | at most 5 |" in report.markdown()
+    assert figures(report, " over ") == [0.2, 0.25, 1.5]
+    assert figures(report, "bytes per parameter") == [3.5, 3.6, 2.0, 17, 18]
+    assert "lease of 3 s: case | 5.1 |" in report.markdown()
 
 
 def test_without_the_released_commit_there_are_figures_but_no_ratios():
     report = Report()
     report.add_cpu("case", Cpu(10, 1, 1), None)
     report.add_join("case", 10, None)
-    assert goals(report) == []
+    assert figures(report, " over ") == []
     assert "| first join, s: case, today | 10 |" in report.markdown()
 
 

@@ -14,33 +14,35 @@ from benchmarks.speed.island import (
     OURS,
     RANKS,
     TORCHFT,
+    ZERO,
+    beyond_bounds,
     busiest,
     measure,
-    report,
-    zero_report,
+    table,
+    zero_table,
 )
 from diloco_fleet.planning.ranks import ALONE, EXCHANGE
 
 
-@pytest.mark.parametrize(("key", "bound"), [("memory", 0.35), ("cpu", 0.75), ("step", 0.5)])
-def test_one_busy_rank_misses_its_goal(key, bound):
-    single, share = dict.fromkeys(LABELS, 4.0), dict.fromkeys(LABELS, 1.0)
-    busy = share | {key: 4.1 * bound}
-    _, goals = report(
-        {
-            OURS: {1: [[single]], RANKS: [[share, share, busy, share]]},
-            TORCHFT: {1: [[single]], RANKS: [[single] * RANKS]},
-        }
-    )
-    assert [max(x.values) > x.bound for x in goals] == [x == key for x in LABELS]
+@pytest.mark.parametrize(
+    ("system", "key", "bound"),
+    [(OURS, "memory", 0.35), (OURS, "cpu", 0.75), (OURS, "step", 0.5), (ZERO, "memory", 0.4)],
+)
+def test_one_busy_rank_fails_the_benchmark(system, key, bound):
+    def with_busy_rank(figure):
+        share = dict.fromkeys(LABELS, 1.0)
+        return {1: [[dict.fromkeys(LABELS, 4.0)]], RANKS: [[share, share | {key: figure}, share]]}
+
+    assert not beyond_bounds(system, with_busy_rank(3.9 * bound))
+    (failure,) = beyond_bounds(system, with_busy_rank(4.1 * bound))
+    assert key in failure
 
 
-@pytest.mark.parametrize(("memory", "is_missed"), [(1.5, False), (1.7, True)])
-def test_zero_3_has_a_goal_for_the_busiest_ranks_memory(memory, is_missed):
-    _, (goal,) = zero_report(
-        {1: [[{"memory": 4.0}]], RANKS: [[{"memory": 1.0}, {"memory": memory}]]}
-    )
-    assert (max(goal.values) > goal.bound) == is_missed
+def test_tables_compare_the_busiest_ranks():
+    single, idle, busy = (dict.fromkeys(LABELS, x) for x in (4.0, 1.0, 2.0))
+    by_ranks = {1: [[single]], RANKS: [[idle, busy]]}
+    assert table({OURS: by_ranks, TORCHFT: by_ranks}).count("| 4 | 2 | 0.5 |") == 2 * len(LABELS)
+    assert "| 4 | 2 | 0.5 |" in zero_table(by_ranks)
 
 
 def test_the_planner_has_the_published_costs():

@@ -97,22 +97,22 @@ def timed(**seconds):
 
 
 @pytest.mark.parametrize(
-    ("mbit", "rival", "values", "bound"),
+    ("mbit", "rival", "values"),
     [
-        (0, "torchft", [0.25, 0.5], 1.0),
-        (1000, "hivemind", [1, 0.5], 0.7),
-        (100, "hivemind", [1, 0.5], 1.0),
+        (0, "torchft", [0.25, 0.5]),
+        (1000, "hivemind", [1, 0.5]),
+        (100, "hivemind", [1, 0.5]),
     ],
 )
-def test_goal_compares_with_torchft_without_a_limit_and_else_the_faster(mbit, rival, values, bound):
-    goal = peers.goal_of("cell", mbit, timed(ours=[2, 4], torchft=[8], hivemind=[2, 8]))
-    assert (goal.what, goal.values, goal.bound) == (f"seconds over {rival}'s: cell", values, bound)
+def test_the_rival_is_torchft_without_a_limit_and_else_the_faster(mbit, rival, values):
+    found = peers.against_rival("cell", mbit, timed(ours=[2, 4], torchft=[8], hivemind=[2, 8]))
+    assert found == {f"seconds over {rival}'s: cell": values}
 
 
-def test_goal_needs_its_link_and_names_a_missing_peer():
-    assert peers.goal_of("cell", 0, timed(ours=[1], hivemind=[1])) is None
-    assert peers.goal_of("cell", 10, timed(ours=[1], torchft=[1])) is None
-    assert "only peer" in peers.goal_of("cell", 100, timed(ours=[1], torchft=[1])).what
+def test_a_ratio_needs_its_rival_and_names_a_missing_peer():
+    assert peers.against_rival("cell", 0, timed(ours=[1], hivemind=[1])) == {}
+    (label,) = peers.against_rival("cell", 100, timed(ours=[1], torchft=[1]))
+    assert "only peer" in label
 
 
 @pytest.mark.parametrize(

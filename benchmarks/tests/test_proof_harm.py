@@ -62,11 +62,11 @@ def test_one_seed_beyond_a_bound_fails_its_line(change):
         ("random labels", {"named_at": 6}, "FAILS"),
         ("noisy gradients", {"named_at": 0}, "FAILS"),
         ("labels of another sample", {"named_from_start": 0}, "FAILS"),
-        ("another tokenizer", {"named_at": 0}, "misses the aim"),
-        ("random labels", {"excess": 0.021}, "misses the aim"),
+        ("another tokenizer", {"named_at": 0}, "holds"),
+        ("random labels", {"excess": 0.021}, "holds"),
     ],
 )
-def test_one_misjudged_site_changes_its_verdict(site, change, verdict):
+def test_only_a_broken_guarantee_fails_a_site(site, change, verdict):
     good = Trial(site, 5, 0, 5, 0, excess=0.02, unguarded_excess=0.1)
     assert site_report([good]).rstrip().endswith("| holds |")
     assert verdict in site_report([good, good._replace(**change)])

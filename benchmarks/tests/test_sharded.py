@@ -122,7 +122,7 @@ def test_each_fault_breaks_one_claim_of_the_proof(change):
     assert list(judge(10, 2, **(sound | change)).values()).count(False) == 1
 
 
-def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
+def test_a_shard_is_compared_with_the_single_process():
     single = Costs(
         cpu_s=[16], total_cpu_s=[16], leader_ms=[1], peak_bytes=16, leader_peak_bytes=16,
         leader_work_ms=[1], network_bytes=16, disk_bytes=16, digests=["a", "b"],
@@ -130,8 +130,13 @@ def test_shard_above_its_share_or_with_other_bits_misses_its_goal():
     shard = replace(single, cpu_s=[5], peak_bytes=6, network_bytes=4, disk_bytes=4, digests="ac")
     report = Report()
     report.add_costs(10**6, {1: single, 4: shard})
-    missed = [x.what.partition(": ")[2] for x in report.goals if min(x.values) > x.bound]
-    assert missed == ["rounds of 2 with other bits", "peak MB"]
+    assert {name.partition(": ")[2]: x for name, x in report.comparisons.items()} == {
+        "rounds of 2 with other bits": [1],
+        "CPU s per sync": [5 / 16],
+        "peak MB": [pytest.approx(6 / 16)],
+        "network MB per sync": [0.25],
+        "disk MB per sync": [0.25],
+    }
 
 
 @pytest.mark.release
