@@ -31,7 +31,7 @@ SYNCHRONIZER: Final = (sys.executable, "-m", "synchronizer_server.cli")
 LIMIT_S: Final = 280.0
 """The longest wait for a condition. It ends before pytest's timeout, which would show no log."""
 END_S: Final = 60.0
-_DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig=KILL")
+DIE_WITH_PARENT: Final = ("setpriv", "--pdeathsig=KILL")
 
 
 class Process:
@@ -64,7 +64,7 @@ class Process:
         self._answers: list[dict[str, Any]] = []
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*_DIE_WITH_PARENT, *map(str, command)],
+                [*DIE_WITH_PARENT, *map(str, command)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=log,

@@ -133,7 +133,7 @@ def test_only_a_peer_over_twice_as_slow_is_cut_short(groups, torchft_s, repeats,
 @pytest.mark.parametrize(
     ("cells", "files"), [(["1x2+2"], ["peers-sites"]), (["1x2+2", "1x2"], ["peers", "peers-sites"])]
 )
-def test_two_sites_have_their_own_results_and_goal(cells, files, monkeypatch):
+def test_two_sites_have_their_own_results(cells, files, monkeypatch):
     seconds, published, syncs = {"ours": 3, "hivemind": 10, "torchft": 11}, {}, []
 
     def fleet(_stack, job, _environments):

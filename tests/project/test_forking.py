@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.process import DIE_WITH_PARENT
 from diloco_fleet.local.launch import launch_command
 from diloco_fleet.local.process_tree import reaper_command
 from tests.support.forking.programs import is_forkable
@@ -20,6 +21,8 @@ pytestmark = pytest.mark.integration
 # The string makes the script forkable without the cost of the import in a new interpreter.
 PRELUDE = '"""\nimport torch\n"""\nimport atexit, json, os, signal, sys, threading\n'
 DESCRIBE = """
+import ctypes
+ctypes.CDLL(None).prctl(2, ctypes.byref(on_death := ctypes.c_int()))  # PR_GET_PDEATHSIG
 print(json.dumps({
     "forked": "torch" in sys.modules,
     "names": [__name__, __file__, sys.argv, sys.orig_argv, sys.path, os.getcwd()],
@@ -28,6 +31,7 @@ print(json.dumps({
     "input": sys.stdin.read(),
     "files": sorted(os.listdir("/proc/self/fd")),
     "is_child": os.getppid() == int(sys.argv[1]),
+    "on_death": on_death.value,
     "leads": [os.getsid(0) == os.getpid(), os.getpgid(0) == os.getpid()],
     "blocked": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
     "handlers": [str(signal.getsignal(x)) for x in (signal.SIGTERM, signal.SIGPIPE)],
@@ -58,7 +62,7 @@ def forked_and_fresh(fork_client, command, **options) -> list[subprocess.Complet
     return results
 
 
-@pytest.mark.parametrize("wrapper", ["none", "launch", "reaper"])
+@pytest.mark.parametrize("wrapper", ["none", "harness", "launch", "reaper"])
 @pytest.mark.parametrize("varied", [False, True])
 def test_a_fork_starts_in_the_same_state(script, fork_client, tmp_path, wrapper, varied):
     command = [*script(DESCRIBE), str(os.getpid()), "two words"]
@@ -66,6 +70,7 @@ def test_a_fork_starts_in_the_same_state(script, fork_client, tmp_path, wrapper,
     with (tmp_path / "passed").open("wb") as passed:
         commands = {
             "none": command,
+            "harness": [*DIE_WITH_PARENT, *command],
             "launch": launch_command(command),
             "reaper": reaper_command(command, passed.fileno()),
         }

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from benchmarks.harness.process import DIE_WITH_PARENT
 from tests.support.forking.programs import APPLIED_AFTER_FORK, is_forkable, startup_variables
 
 MAX_REQUEST_BYTES = 100_000
@@ -46,6 +47,7 @@ class Request:
     descriptors: list[int]
     blocked_signals: list[int]
     new_session: bool
+    dies_with_parent: bool
 
 
 class ForkClient:
@@ -87,13 +89,16 @@ class ForkClient:
         files = {n: n if file == -1 else file for n, file in enumerate((stdin, stdout, stderr))}
         files |= {file: file for file in kept if file > 2 and file != error_pipe}
         pairs = (os.fsdecode(entry).split("=", 1) for entry in variables or ())
+        words = [os.fsdecode(word) for word in command]
+        dies_with_parent = tuple(words[: len(DIE_WITH_PARENT)]) == DIE_WITH_PARENT
         request = Request(
-            command=[os.fsdecode(word) for word in command],
+            command=words[len(DIE_WITH_PARENT) :] if dies_with_parent else words,
             environment=dict(os.environ if variables is None else pairs),
             directory=os.path.realpath(os.fsdecode(directory or "/proc/self/cwd")),
             descriptors=list(files),
             blocked_signals=list(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
             new_session=bool(new_session),
+            dies_with_parent=dies_with_parent,
         )
         return self._fork(request, list(files.values())) or _real_fork_exec(*arguments)
 

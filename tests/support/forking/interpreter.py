@@ -23,7 +23,7 @@ from typing import NoReturn
 from tests.support.forking.programs import is_forkable, parse, python_path, startup_variables
 
 _INSTALLED = sys.path[1:]
-_OUR_PACKAGES = ("tests", "decoupled_diloco", "diloco_fleet")
+_OUR_PACKAGES = ("tests", "benchmarks", "decoupled_diloco", "diloco_fleet")
 """Imported by the server or by a wrapper. The program imports them anew, from its own path."""
 _real_execvp = os.execvp
 

@@ -6,6 +6,7 @@ None of the project's packages is preloaded, so a fork imports them from its own
 from __future__ import annotations
 
 import atexit
+import ctypes
 import fcntl
 import gc
 import importlib
@@ -22,6 +23,7 @@ from tests.support.forking.client import MAX_REQUEST_BYTES, ForkClient, Request
 from tests.support.forking.programs import LAUNCHERS, parse
 
 _PRELOADED = ("numpy.random", "torch", "torch._dynamo")  # an optimizer imports the last one
+_PR_SET_PDEATHSIG = 1
 _MAX_FILES = 253  # Linux's limit for one message
 
 
@@ -68,6 +70,8 @@ def _become(request: Request, files: list[int]) -> NoReturn:
     """Turns this fork into the requested process."""
     if request.new_session:
         os.setsid()
+    if request.dies_with_parent:
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     first_free = max(request.descriptors) + 1
     answer, *files = (_move(file, first_free) for file in files)
     server = None
