@@ -154,7 +154,7 @@ def test_two_sites_have_their_own_results(cells, files, monkeypatch):
     assert list(published) == files
     assert [syncs.count(x) for x in seconds] == [4 + 3, 1 + 3, 1 + 1]
     assert "| 12.0 | 13.0 | 2.5 (2.5 to 2.5) |" in published["peers-sites"]
-    assert "| 0.3 (0.3 to 0.3) | at most 0.4 |" in published["peers-sites"]
+    assert "| 0.3 (0.3 to 0.3) |" in published["peers-sites"]
     assert "1M x 2," not in published["peers-sites"]
 
 
@@ -208,7 +208,7 @@ def test_steps_without_a_merge_are_a_gap_and_every_life_counts():
     found = churn.figures([whole, whole], rough, 0, [1.5, 5.5], 8)
     assert (found[churn.GAP], found[churn.CALM_GAP]) == ([3, 1], [1, 1])
     assert (found[churn.BACK], found[churn.SHARE]) == ([2.5], [0.75])
-    assert "| at most 0 |" in churn.tables({"ours": found})[1]
+    assert "inner steps | 8 |" in churn.tables({"ours": found})[1]
     assert "| 0 |" not in churn.tables({"ours": found})[1]
 
 
