@@ -18,7 +18,7 @@ from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
 from learner_client import Learner
 from learner_client.train.setup import load_setup
-from tests.support.fleet.harness import Fleet, small
+from tests.support.fleet.harness import Fleet, micro, small
 
 pytestmark = pytest.mark.integration
 
@@ -29,6 +29,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         tmp_path_factory.mktemp("bad-learners"),
         *("--learners", "2", "--restart", "never", "--global-steps", "0", "--pace", "0.2"),
         *("--evaluate-every", "1000"),
+        settings=micro(),
     )
     try:
         fleet.wait_for_rounds(8)

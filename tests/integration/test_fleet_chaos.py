@@ -27,6 +27,7 @@ standby = true
 num_fragments = 4
 sync_interval = 4
 [fleet.trainer]
+preset = "micro"
 sequence_length = 32
 batch_size = 2
 [fleet.fleet]

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import signal
+import time
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
 import pytest
 
-from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, between, diloco, first_after, small
+from tests.support.fleet.harness import IN_FLIGHT, Fleet, Lines, between, diloco, first_after, micro
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +30,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         *("--slow-learner", f"{HALF_SPEED}:0.5", "--slow-learner", f"{CRAWLING}:0.05"),
         *("--evaluate-every", "60"),
         # A learner whose inner step outlasts a whole cycle of fragments has every copy overwritten.
-        settings=small(interval=24),
+        settings=micro(interval=24),
     )
     try:
         yield fleet
@@ -69,6 +70,18 @@ def wait_for_return(fleet: Fleet, index: int, since: float) -> float:
     return when
 
 
+def wait_for_work_without(fleet: Fleet, index: int, since: float) -> None:
+    """Waits until a learner's death is noticed, and then for further rounds and steps."""
+    fleet.wait_until(lambda: learner_states(fleet, index, since), "its death to be noticed")
+    fleet.wait_for_rounds(IN_FLIGHT + 1)
+    wait_for_steps(fleet, 0, 3)
+
+
+def wait_for_steps(fleet: Fleet, index: int, number: int) -> None:
+    now = time.time()
+    fleet.wait_until(lambda: len(between(fleet.steps(index), now, math.inf)) >= number, "steps")
+
+
 def assert_no_wait_names(fleet: Fleet, index: int, begin: float, end: float) -> None:
     waits = between(fleet.lines("synchronizer", "wait"), begin, end)
     named = [wait for wait in waits if f"learner-{index}" in wait["detail"]]
@@ -95,7 +108,9 @@ def test_slow_learners_contribute_without_delaying_others(fleet: Fleet) -> None:
 
 def test_a_killed_learner_is_not_waited_for_and_comes_back(fleet: Fleet) -> None:
     """kill -9: survivors step and merge on, no wait names the dead, it contributes again."""
-    killed = fleet.kill("learner-1")
+    with fleet.without_restarts():
+        killed = fleet.kill("learner-1")
+        wait_for_work_without(fleet, 1, killed)
     back = wait_for_return(fleet, 1, killed)
     rounds = fleet.rounds()
 
@@ -121,7 +136,6 @@ def test_a_killed_learner_is_not_waited_for_and_comes_back(fleet: Fleet) -> None
 
 def test_no_status_names_the_dead(fleet: Fleet) -> None:
     """Samples the waits in `diloco status` while a learner is dead."""
-    killed = fleet.kill("learner-0")
     samples = []
 
     def is_back() -> bool:
@@ -131,6 +145,9 @@ def test_no_status_names_the_dead(fleet: Fleet) -> None:
             samples.append(status)
         return any(line["state"] == "joined" for line in learner_states(fleet, 0, killed))
 
+    with fleet.without_restarts():
+        killed = fleet.kill("learner-0")
+        fleet.wait_until(lambda: is_back() or len(samples) >= 10, "its death to be seen")
     fleet.wait_until(is_back, "learner-0 to join again")
     assert samples, "its death was seen"
     for status in samples:
@@ -142,15 +159,16 @@ def test_no_status_names_the_dead(fleet: Fleet) -> None:
 def test_one_survivor_goes_on_alone(fleet: Fleet) -> None:
     """After kill -9 of all learners but one, it merges alone until the others return."""
     dead = (1, HALF_SPEED, CRAWLING)
-    killed = [fleet.kill(f"learner-{index}") for index in dead]
-    alone = fleet.wait_until(
-        lambda: [
-            line
-            for line in fleet.rounds()
-            if line["time"] > killed[-1] and line["live"] == ["learner-0"]
-        ],
-        "rounds of the survivor alone",
-    )
+    with fleet.without_restarts():
+        killed = [fleet.kill(f"learner-{index}") for index in dead]
+        alone = fleet.wait_until(
+            lambda: [
+                line
+                for line in fleet.rounds()
+                if line["time"] > killed[-1] and line["live"] == ["learner-0"]
+            ],
+            "rounds of the survivor alone",
+        )
     assert all(line["contributors"] == ["learner-0"] for line in alone)
     for index, when in zip(dead, killed, strict=True):
         wait_for_return(fleet, index, when)
@@ -182,7 +200,11 @@ def test_learners_train_on_without_a_synchronizer(fleet: Fleet, number: signal.S
     """Local steps continue, no merged round is lost, versions continue, and all rejoin."""
     starts = len(fleet.lines("synchronizer", "start"))
     published = max(step["global_step"] for step in fleet.steps(0))
-    killed = fleet.kill("synchronizer", number)
+    with fleet.without_restarts():
+        killed = fleet.kill("synchronizer", number)
+        for index in (0, 1):
+            fleet.wait_until(lambda i=index: fleet.steps(i)[-1]["state"] == "offline", "the outage")
+            wait_for_steps(fleet, index, 2)
     fleet.wait_until(
         lambda: len(fleet.lines("synchronizer", "start")) > starts, "another synchronizer"
     )

@@ -10,12 +10,13 @@ import pytest
 
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from diloco_fleet.report.records import RunMetrics
-from tests.support.fleet.harness import Fleet, between, small
+from tests.support.fleet.harness import Fleet, between, micro
 
 pytestmark = pytest.mark.integration
 
 NUM_LEARNERS = 3
-NUM_KILLS = 5
+NUM_KILLS = 2
+"""Each synchronizer once. failover_campaign.py kills a hundred."""
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +25,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         tmp_path_factory.mktemp("failover"),
         *("--learners", str(NUM_LEARNERS), "--global-steps", "0", "--pace", "0.1"),
         *("--replication", "one", "--evaluate-every", "100000"),
-        settings=small() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
+        settings=micro() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
         standby=True,
     )
     try:
@@ -101,7 +102,7 @@ def test_a_leader_that_is_frozen_is_replaced_and_follows_when_it_wakes(fleet: Fl
     ready(fleet)
 
 
-@pytest.mark.parametrize("role", ["leading", "following"])
+@pytest.mark.parametrize("role", ["leading", pytest.param("following", marks=pytest.mark.release)])
 def test_a_store_that_is_deleted_under_its_synchronizer_is_filled_again(
     fleet: Fleet, role: str
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from diloco_fleet.chaos.network.proxy import CutKind
 from diloco_fleet.report.lineage import leaderships, lost_rounds
-from tests.support.fleet.harness import IN_FLIGHT, Lines, small
+from tests.support.fleet.harness import IN_FLIGHT, Lines, micro
 from tests.support.fleet.wired_fleet import WiredFleet
 
 pytestmark = pytest.mark.integration
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredFleet]:
     settings = {"num_learners": 2, "total_global_steps": 0, "pace": 0.1, "evaluate_every": 1000}
-    fleet = WiredFleet(tmp_path_factory.mktemp("links"), settings, small())
+    fleet = WiredFleet(tmp_path_factory.mktemp("links"), settings, micro())
     try:
         yield fleet
     finally:

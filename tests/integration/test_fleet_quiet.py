@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.fleet.harness import Fleet, small
 
+# This fleet starts exactly as a user's does, with a different hash seed in each process.
 # Output during the import of torch counts too.
 pytestmark = [pytest.mark.integration, pytest.mark.fresh_processes]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fleet.harness import Fleet, assert_refused, diloco, run_command
+from tests.support.fleet.harness import Fleet, assert_refused, diloco, micro, run_command
 
 pytestmark = pytest.mark.integration
 
@@ -19,7 +19,8 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     fleet = Fleet(
         tmp_path_factory.mktemp("quorum"),
         *("--learners", "4", "--quorum", "4", "--no-grace", "--restart", "never"),
-        *("--global-steps", "0", "--pace", "0.2", "--evaluate-every", "1000"),
+        *("--global-steps", "0", "--pace", "0.1", "--evaluate-every", "1000"),
+        settings=micro(),
     )
     try:
         yield fleet

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fleet.harness import Fleet, small
+from tests.support.fleet.harness import Fleet, micro
 from tests.support.fleet.replaying import assert_replays, said
 from tests.support.messages import mentions
 
@@ -47,7 +47,7 @@ def wait_for_its_merge(fleet: Fleet) -> None:
 
 def test_a_killed_learner_comes_back_with_the_inner_state_of_a_peer(tmp_path: Path) -> None:
     arguments = ("--learners", "2", "--global-steps", "0", "--pace", "0.1")
-    fleet = Fleet(tmp_path, *arguments, settings=small(interval=24))
+    fleet = Fleet(tmp_path, *arguments, settings=micro(interval=24))
     try:
         when = killed(fleet)
         fleet.wait_until(
@@ -75,7 +75,7 @@ def test_a_killed_learner_goes_on_from_its_own_checkpoint(tmp_path: Path) -> Non
         *arguments,
         "--recover",
         "checkpoint",
-        settings=small(interval=24) + "checkpoint_every_s = 1.0\n",
+        settings=micro(interval=24) + "checkpoint_every_s = 1.0\n",
     )
     path = fleet.files.root / "checkpoints" / f"{NAME}.safetensors"
     try:

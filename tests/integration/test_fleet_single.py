@@ -161,6 +161,7 @@ def test_resume_with_a_conflicting_setting_changes_nothing(
     assert fleet.files.config.read_text() == before
 
 
+@pytest.mark.fresh_processes  # A forked synchronizer may fail before the others handle signals.
 def test_a_damaged_store_is_refused_and_left_alone(fleet: Fleet) -> None:
     """One flipped byte in the newest fragment: which file, what to do, and nothing is written."""
     terms = sorted((fleet.files.store / "group-000").glob("term-*"))

@@ -8,7 +8,7 @@ import pytest
 
 from diloco_fleet.report.lineage import leaderships, lost_rounds
 from synchronizer_server.store import DiskStore
-from tests.support.fleet.harness import between, small
+from tests.support.fleet.harness import between, micro
 from tests.support.fleet.wired_fleet import WiredFleet
 
 pytestmark = pytest.mark.integration
@@ -23,7 +23,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WiredFleet]:
         "num_learners": NUM_LEARNERS, "total_global_steps": 0, "pace": 0.1,
         "evaluate_every": 100000, "standby": True, "replication": "one",
     }  # fmt: skip
-    fleet = WiredFleet(tmp_path_factory.mktemp("split"), settings, small())
+    fleet = WiredFleet(tmp_path_factory.mktemp("split"), settings, micro())
     try:
         yield fleet
     finally:

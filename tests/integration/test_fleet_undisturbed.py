@@ -13,8 +13,7 @@ import pytest
 
 from tests.support.fleet.harness import Fleet, diloco
 
-# This fleet starts exactly as a user's does, with a different hash seed in each process.
-pytestmark = [pytest.mark.integration, pytest.mark.fresh_processes]
+pytestmark = pytest.mark.integration
 
 GLOBAL_STEPS = 64
 SYNC_INTERVAL = 8

@@ -12,7 +12,7 @@ import pytest
 
 from decoupled_diloco.protocol import PROTOCOL_VERSION, ours
 from diloco_fleet.report.lineage import leaderships, lost_rounds
-from tests.support.fleet.harness import Fleet, small
+from tests.support.fleet.harness import Fleet, micro
 
 OLDER = {"learner-0", "synchronizer-1"}
 
@@ -23,7 +23,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         tmp_path_factory.mktemp("versions"),
         *("--learners", "2", "--global-steps", "0", "--pace", "0.1"),
         *("--replication", "one", "--evaluate-every", "100000"),
-        settings=small() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
+        settings=micro() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
         standby=True,
         older=("learner-0", "store-1"),
     )

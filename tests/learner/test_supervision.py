@@ -7,14 +7,17 @@ import sys
 
 import pytest
 
+from tests.support.forking.programs import hash_seed_of
 from tests.support.learner.served_synchronizer import served
 
 pytestmark = pytest.mark.integration
 
 PRELUDE = """
-import ctypes, os, signal, sys, threading, time, torch
+import ctypes, faulthandler, os, signal, sys, threading, time
+import torch
 from learner_client import Island, Learner
 
+faulthandler.enable()
 model, rank = torch.nn.GRU(2, 2), int(os.environ["RANK"])
 if os.environ["WORLD_SIZE"] == "2":
     torch.distributed.init_process_group("gloo", os.environ["RENDEZVOUS"], rank=rank, world_size=2)
@@ -37,18 +40,18 @@ def deadlock():
 def run(tmp_path):
     def run(script, num_ranks=1, total=0, **variables):
         """Returns each rank's exit code and output, and the reasons with which learners left."""
+        (tmp_path / "train.py").write_text(PRELUDE + script)
         with served(total_global_steps=total) as server:
             variables |= {
                 "DILOCO_ADDRESS": server.address,
                 "DILOCO_LEARNER_ID": "a",
                 "WORLD_SIZE": str(num_ranks),
-                "PYTHONFAULTHANDLER": "1",
                 "RENDEZVOUS": (tmp_path / "rendezvous").as_uri(),
             }
             ranks = [
                 subprocess.Popen(
-                    [sys.executable, "-c", PRELUDE + script],
-                    env=os.environ | variables | {"RANK": str(rank)},
+                    [sys.executable, tmp_path / "train.py"],
+                    env=os.environ | variables | {"RANK": str(rank)} | hash_seed_of(rank),
                     stdout=subprocess.PIPE,
                     text=True,
                 )

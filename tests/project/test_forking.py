@@ -107,6 +107,17 @@ def test_a_fork_ends_in_the_same_way(script, fork_client, ending, code):
     assert (forked.stdout, forked.stderr) == (fresh.stdout, fresh.stderr)
 
 
+def test_a_fork_imports_the_project_from_its_own_path(script, fork_client, tmp_path):
+    (package := tmp_path / "release/learner_client").mkdir(parents=True)
+    (package / "__init__.py").touch()
+    command = script("import learner_client; print(learner_client.__file__)")
+    for path in ("", str(package.parent)):
+        variables = os.environ | {"PYTHONPATH": path}
+        forked, fresh = forked_and_fresh(fork_client, command, env=variables)
+        assert forked.stdout == fresh.stdout
+    assert forked.stdout.startswith(str(package))
+
+
 def test_a_fork_can_be_frozen_and_killed(script):
     with subprocess.Popen(script("sys.stdin.read()"), stdin=subprocess.PIPE) as process:
         process.send_signal(signal.SIGSTOP)

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ from tests.support.fleet.view import PATIENCE_S, FleetView, Lines, read_lines
 
 __all__ = [
     "IN_FLIGHT", "PATIENCE_S", "Fleet", "Lines", "assert_refused", "between", "diloco",
-    "first_after", "read_lines", "run_command", "small",
+    "first_after", "micro", "read_lines", "run_command", "small",
 ]  # fmt: skip
 
 IN_FLIGHT = RunSettings().overlap
@@ -72,6 +72,11 @@ def corpus() -> Path:
 def small(interval: int = 8, trainer: str = "") -> str:
     """Settings of a fleet of which two fit on two busy cores: few tokens per step, H = P."""
     return _SETTINGS.format(interval=interval, trainer=trainer, data=corpus())
+
+
+def micro(interval: int = 8) -> str:
+    """Like `small`, with a model of 30k parameters, for tests in which its size plays no part."""
+    return small(interval, 'preset = "micro"').replace("[run]", '[run]\nstrategy = "sub-tensor"')
 
 
 def run_command(*arguments: str, timeout_s: float = PATIENCE_S) -> subprocess.CompletedProcess[str]:
@@ -197,6 +202,15 @@ class Fleet(FleetView):
     def interrupt(self, number: signal.Signals = signal.SIGINT) -> None:
         """Sends a signal to ``diloco run``."""
         self._process.send_signal(number)
+
+    @contextlib.contextmanager
+    def without_restarts(self) -> Iterator[None]:
+        """Freezes ``diloco run``, so that a process that dies in the block stays away."""
+        self.interrupt(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.interrupt(signal.SIGCONT)
 
     def wait(self) -> int:
         """Waits for the end of ``diloco run``; returns its exit code."""

@@ -20,14 +20,12 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
-from pathlib import Path
 
 from benchmarks.harness.process import DIE_WITH_PARENT
-from tests.support.forking.programs import APPLIED_AFTER_FORK, is_forkable, startup_variables
+from tests.support.forking.programs import APPLIED_AFTER_FORK, ROOT, is_forkable, server_key
 
 MAX_REQUEST_BYTES = 100_000
 
-_ROOT = Path(__file__).parents[3]
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 _real_fork_exec = subprocess._fork_exec
@@ -55,11 +53,11 @@ class ForkClient:
 
     Args:
         server: connection to a child that serves this process's environment. Without it, a server
-            is started on demand for each set of startup variables.
+            is started on demand for each `server_key`.
     """
 
     def __init__(self, server: socket.socket | None = None) -> None:
-        self._servers = {startup_variables(os.environ): server} if server else {}
+        self._servers = {server_key(os.environ): server} if server else {}
         self._starts_servers = server is None
         self._started: list[subprocess.Popen[bytes]] = []
         self._owner = _caller()
@@ -107,7 +105,10 @@ class ForkClient:
         message = json.dumps(asdict(request)).encode()
         if len(message) > MAX_REQUEST_BYTES:
             return None
-        if not is_forkable(request.command, request.environment, request.directory):
+        has_server = server_key(request.environment) in self._servers
+        if not is_forkable(
+            request.command, request.environment, request.directory, has_server=has_server
+        ):
             return None
         with self._lock:
             server = self._server_for(request.environment)
@@ -122,7 +123,7 @@ class ForkClient:
         return int(pid) if pid else None
 
     def _server_for(self, environment: Mapping[str, str]) -> socket.socket | None:
-        key = startup_variables(environment)
+        key = server_key(environment)
         if key not in self._servers and self._starts_servers:
             ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
             # The last argument reserves the memory into which each fork writes its command line.
@@ -130,7 +131,7 @@ class ForkClient:
             with theirs:
                 process = subprocess.Popen(
                     [sys.executable, "-m", f"{__package__}.server", str(theirs.fileno()), room],
-                    cwd=_ROOT,
+                    cwd=ROOT,
                     env={k: v for k, v in environment.items() if k not in APPLIED_AFTER_FORK},
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.DEVNULL,

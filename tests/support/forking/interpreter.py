@@ -15,16 +15,23 @@ import signal
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import NoReturn
 
-from tests.support.forking.programs import is_forkable, parse, python_path, startup_variables
+from tests.support.forking.programs import (
+    COMMANDS,
+    GRPC_DEFAULTS,
+    WRAPPERS,
+    is_forkable,
+    parse,
+    python_path,
+    runs_this_tree,
+    server_key,
+)
 
 _INSTALLED = sys.path[1:]
-_OUR_PACKAGES = ("tests", "benchmarks", "decoupled_diloco", "diloco_fleet")
-"""Imported by the server or by a wrapper. The program imports them anew, from its own path."""
 _real_execvp = os.execvp
 
 
@@ -37,8 +44,9 @@ def prepare(command: Sequence[str]) -> None:
     if "P" not in program.flags and not os.environ.get("PYTHONSAFEPATH"):
         first = Path.cwd() if "m" in program.flags else Path(program.name).resolve().parent
         sys.path.insert(0, str(first))
-    for name in [name for name in sys.modules if name.partition(".")[0] in _OUR_PACKAGES]:
-        del sys.modules[name]
+    sys.modules.pop(program.name, None)  # It runs as __main__, and runpy warns of a second copy.
+    if runs_this_tree(os.environ):
+        os.environ.update(GRPC_DEFAULTS | dict(os.environ))
     importlib.invalidate_caches()
     sys.modules["__main__"] = sys.modules["__mp_main__"] = ModuleType("__main__")
     _open_streams(unbuffered="u" in program.flags or bool(os.environ.get("PYTHONUNBUFFERED")))
@@ -47,11 +55,12 @@ def prepare(command: Sequence[str]) -> None:
     multiprocessing.process.ORIGINAL_DIR = os.getcwd()
     sys.modules["numpy.random"].seed()
     sys.modules["torch"].default_generator.seed()
-    os.execvp = functools.partial(_execvp, startup_variables(os.environ))
+    is_wrapper = program.name in WRAPPERS
+    os.execvp = functools.partial(_execvp, server_key(os.environ)) if is_wrapper else _real_execvp
 
 
 def run(command: Sequence[str]) -> NoReturn:
-    """Runs the program, and then the interpreter's normal shutdown."""
+    """Runs the program, and then the interpreter's shutdown."""
     program, code = parse(command), 0
     try:
         if "m" in program.flags:
@@ -72,14 +81,18 @@ def run(command: Sequence[str]) -> NoReturn:
         if isinstance(error, KeyboardInterrupt):
             _die_of_interrupt()
         code = 1
+    if program.name in COMMANDS + WRAPPERS:
+        # Freeing torch's modules takes a second. Scripts do it, since they may fail in just that.
+        _run_exit_handlers()
+        os._exit(code)
     # SystemExit would unwind into the caller of execvp, which must never run again.
     ctypes.pythonapi.Py_Exit(code)
 
 
-def _execvp(variables: frozenset[tuple[str, str]], file: str, command: Sequence[str]) -> NoReturn:
+def _execvp(key: Hashable, file: str, command: Sequence[str]) -> NoReturn:
     """Keeps torch loaded when a wrapper executes a learner."""
-    is_unused = "grpc" not in sys.modules and variables == startup_variables(os.environ)
-    if not is_unused or not is_forkable(command, os.environ, os.getcwd()):
+    has_same_key = key == server_key(os.environ)
+    if not has_same_key or not is_forkable(command, os.environ, os.getcwd(), has_server=True):
         _real_execvp(file, command)
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # The listing includes its own descriptor.
@@ -114,9 +127,15 @@ def _open_streams(*, unbuffered: bool) -> None:
         setattr(sys, f"__{name}__", stream)
 
 
-def _die_of_interrupt() -> None:
+def _run_exit_handlers() -> None:
     threading._shutdown()
     atexit._run_exitfuncs()
-    sys.stdout.flush()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError):  # Its reader may be gone.
+            stream.flush()
+
+
+def _die_of_interrupt() -> None:
+    _run_exit_handlers()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.raise_signal(signal.SIGINT)

@@ -1,6 +1,7 @@
 """Imports torch once, and forks a process for each request of its parent.
 
-None of the project's packages is preloaded, so a fork imports them from its own ``PYTHONPATH``.
+A server for this checkout also imports the project, as far as its requests need it. Forks for
+releases have another server, and import the project from their own ``PYTHONPATH``.
 """
 
 from __future__ import annotations
@@ -20,9 +21,14 @@ from typing import NoReturn
 
 from tests.support.forking import interpreter
 from tests.support.forking.client import MAX_REQUEST_BYTES, ForkClient, Request
-from tests.support.forking.programs import LAUNCHERS, parse
+from tests.support.forking.programs import COMMANDS, LAUNCHERS, WRAPPERS, parse, runs_this_tree
 
 _PRELOADED = ("numpy.random", "torch", "torch._dynamo")  # an optimizer imports the last one
+_FOR_SCRIPTS = ("decoupled_diloco", "learner_client.learner", "learner_client.island.island")
+_FOR_COMMANDS = (
+    *("learner_client.train.loop", "learner_client.train.evaluator", "synchronizer_server.server"),
+    *("diloco_fleet.commands.run", "matplotlib.figure"),
+)
 _PR_SET_PDEATHSIG = 1
 _MAX_FILES = 253  # Linux's limit for one message
 
@@ -30,15 +36,19 @@ _MAX_FILES = 253  # Linux's limit for one message
 def main() -> NoReturn:
     # Signals to the process group are meant for the programs. A server ends with its connection.
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    gc.disable()
-    for name in _PRELOADED:
-        importlib.import_module(name)
-    gc.freeze()  # Otherwise each fork's collections would copy the modules' pages.
     gc.set_threshold(10_000)  # as in conftest.py
-    gc.enable()
+    _preload(_PRELOADED)
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.send(b"!")
     _serve(connection)
+
+
+def _preload(modules: tuple[str, ...]) -> None:
+    gc.disable()
+    for name in modules:
+        importlib.import_module(name)
+    gc.freeze()  # Otherwise each fork's collections would copy the modules' pages.
+    gc.enable()
 
 
 def _serve(connection: socket.socket) -> NoReturn:
@@ -46,9 +56,14 @@ def _serve(connection: socket.socket) -> NoReturn:
         message, files, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, _MAX_FILES)
         if not message:
             os._exit(0)
+        request = Request(**json.loads(message))
+        if runs_this_tree(request.environment):
+            _preload(_FOR_SCRIPTS)
+            if parse(request.command).name in COMMANDS + WRAPPERS:
+                _preload(_FOR_COMMANDS)
         if _fork_orphan():
             connection.close()
-            _become(Request(**json.loads(message)), files)
+            _become(request, files)
         for file in files:
             os.close(file)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from learner_client.island.ranks import Ranks
+from tests.support.forking.programs import hash_seed_of
 
 WORLD_SIZE = 4
 _groups = []
@@ -33,7 +34,7 @@ class Job:
             subprocess.Popen(
                 [*command, str(rank), str(end.fileno())],
                 pass_fds=[end.fileno()],
-                env=env | {"PYTHONHASHSEED": str(1 + rank)},
+                env=env | hash_seed_of(rank),
                 start_new_session=True,
             )
             for rank, end in enumerate(theirs)
