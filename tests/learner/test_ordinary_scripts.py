@@ -129,7 +129,12 @@ async def test_a_killed_script_continues_its_data(tmp_path, seed):
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("seed", "number"),
-    [(1, signal.SIGTERM), (2, signal.SIGKILL), (4, signal.SIGTERM), (14, signal.SIGKILL)],
+    [
+        (1, signal.SIGTERM),
+        (2, signal.SIGKILL),
+        pytest.param(4, signal.SIGTERM, marks=pytest.mark.release),
+        pytest.param(14, signal.SIGKILL, marks=pytest.mark.release),
+    ],
 )
 async def test_a_process_with_workers_continues_after_a_signal(tmp_path, seed, number):
     async def start(log, *arguments, **variables):

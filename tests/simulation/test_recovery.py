@@ -231,12 +231,18 @@ def test_two_learners_recover_at_once():
     play(story, spec(num_learners=4, startup_wait_s=1.0))
 
 
-PHASES = ["joining", "syncing", "recovering", "training"]
+PHASES = {"joining": "params", "syncing": "peer", "recovering": "peer", "training": "checkpoint"}
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("mode", ["params", "peer", "checkpoint"])
-@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize(
+    ("phase", "mode"),
+    [
+        pytest.param(phase, mode, marks=() if mode == mode_in_ci else pytest.mark.release)
+        for phase, mode_in_ci in PHASES.items()
+        for mode in ("params", "peer", "checkpoint")
+    ],
+)
 def test_a_learner_killed_in_any_phase_comes_back_in_any_mode(phase, mode, monkeypatch):
     """A checkpoint here is what the learner captured after its last step, as a file would hold."""
     saved: list[TrainingState] = []

@@ -276,7 +276,7 @@ def test_pushes_accepted_above_the_cut_count_as_not_accepted(
         assert saved.counters.of(1).num_steps >= 6
 
 
-SEEDS = range(4)
+SEEDS = [0, *(pytest.param(x, marks=pytest.mark.release) for x in (1, 2, 3))]
 
 
 @pytest.mark.integration

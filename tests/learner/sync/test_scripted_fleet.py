@@ -100,7 +100,9 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
 
 @pytest.mark.integration
 @pytest.mark.asyncio
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    "dtype", [pytest.param(torch.float32, marks=pytest.mark.release), torch.bfloat16]
+)
 async def test_a_fleet_learns_and_every_learner_holds_the_published_copy(dtype):
     published, held, statuses, losses, engine = await fleet(dtype, (1, 1, 2), 150)
     assert engine.core.state.committed > 20

@@ -41,7 +41,7 @@ async def first_pieces(fleet):
     return np.concatenate(values)
 
 
-@pytest.mark.parametrize("optimizer", ["nesterov", "cgad"])
+@pytest.mark.parametrize("optimizer", [pytest.param("nesterov", marks=pytest.mark.release), "cgad"])
 async def test_frozen_piece_stops_and_resumes_alike_on_shards(tmp_path, optimizer):
     """The pushes have values in that piece, as with error feedback."""
     run, results = settings_for(codec_down="int4", **outer_settings(optimizer)), []

@@ -25,7 +25,14 @@ from tests.support.synchronizer.shard_kit import (
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 
-@pytest.mark.parametrize("codec", ["bf16+zstd", "int4+zstd", "int2"])
+@pytest.mark.parametrize(
+    "codec",
+    [
+        pytest.param("bf16+zstd", marks=pytest.mark.release),
+        "int4+zstd",
+        pytest.param("int2", marks=pytest.mark.release),
+    ],
+)
 async def test_whole_payloads_pass_through_the_leader_in_both_directions(tmp_path, codec):
     run = settings_for(codec_up=codec, codec_down=codec)
     async with scripted(tmp_path / "plain", 1, run) as plain:

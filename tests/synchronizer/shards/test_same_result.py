@@ -71,7 +71,12 @@ async def test_every_outer_optimizer_and_merge_gives_the_same_bits(tmp_path, nam
 
 @pytest.mark.parametrize(
     ("age", "restarts", "optimizer"),
-    [(1, False, "nesterov"), (1, True, "nesterov"), (2, True, "nesterov"), (2, True, "cgad")],
+    [
+        (1, False, "nesterov"),
+        pytest.param(1, True, "nesterov", marks=pytest.mark.release),
+        pytest.param(2, True, "nesterov", marks=pytest.mark.release),
+        (2, True, "cgad"),
+    ],
 )
 async def test_push_on_an_older_base_is_rebased_alike(tmp_path, age, restarts, optimizer):
     """After a restart, a shard must rebuild the very update that the others still hold."""

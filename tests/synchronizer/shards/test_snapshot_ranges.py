@@ -51,7 +51,10 @@ async def take(store, location, num_shards=2):
         assert (await fleet.snapshot()).complete == "1.2"
 
 
-@pytest.mark.parametrize(("is_url", "before", "after"), [(False, 4, 3), (True, 2, 3), (True, 3, 1)])
+@pytest.mark.parametrize(
+    ("is_url", "before", "after"),
+    [(False, 4, 3), pytest.param(True, 2, 3, marks=pytest.mark.release), (True, 3, 1)],
+)
 async def test_no_range_passes_through_the_leader(
     tmp_path, plain, relayed, *, is_url, before, after
 ):

@@ -123,7 +123,9 @@ def prepare(path: Path, scenario: str) -> tuple[DiskStore, RoundRecord | None, R
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize(
+    "after_effect", [pytest.param(False, marks=pytest.mark.release), True], ids=["before", "after"]
+)
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("scenario", ["empty", "behind", "divergent"])
 def test_a_crash_at_any_file_operation_leaves_the_cut_before_or_after(
