@@ -109,7 +109,8 @@ def test_a_snapshot_is_taken_while_the_fleet_runs(fleet: Fleet) -> None:
 def test_a_learner_that_dies_in_the_middle_is_left_out(struck: Struck) -> None:
     fleet = struck.fleet
     struck.faults.arm(struck.deaths["learner-1"])
-    taken = diloco("snapshot", "--run-dir", str(fleet.files.root))
+    with fleet.without_restarts():
+        taken = diloco("snapshot", "--run-dir", str(fleet.files.root))
     assert taken.returncode == 0, taken.stderr
     complete, left_out = taken.stdout.splitlines()
     assert mentions(complete, "complete", "learner-0")
@@ -123,7 +124,8 @@ def test_a_synchronizer_that_dies_in_the_middle_leaves_the_complete_ones(struck:
     fleet = struck.fleet
     before = listed(fleet)
     struck.faults.arm(struck.deaths["synchronizer"])
-    assert diloco("snapshot", "--run-dir", str(fleet.files.root)).returncode != 0
+    with fleet.without_restarts():
+        assert diloco("snapshot", "--run-dir", str(fleet.files.root)).returncode != 0
     fleet.wait_until(lambda: len(fleet.lines("synchronizer", "start")) == 2, "its restart")
     fleet.wait_for_rounds(3)
     assert listed(fleet) == before
