@@ -11,7 +11,7 @@ import transformers
 from torch.optim import lr_scheduler
 
 from benchmarks.harness.polling import wait_for
-from learner_client import Learner
+from learner_client import Learner, RunSettings
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
@@ -148,6 +148,31 @@ def test_slow_late_and_restarted_learner_has_the_rate_of_the_fleet(serve, tmp_pa
 )
 def test_lightning_schedule_spans_the_run(make, arguments):
     assert pl_rates(local(lightning, 10), make, **arguments) == pytest.approx(cosine(10), abs=1e-6)
+
+
+def with_total_tokens(integration, num_steps, train):
+    """Trains a run of global steps, and then one of as many tokens. Returns the rates of both."""
+    in_steps = local(integration, num_steps)
+    expected = train(in_steps)
+    total = in_steps.learner._root.exchange.run_progress.num_tokens
+    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=total)
+    return train(integration.DilocoCallback(learner_id="a", mode="local", settings=run)), expected
+
+
+def test_hugging_face_schedule_spans_total_tokens(tmp_path):
+    rates, expected = with_total_tokens(
+        huggingface, 20, lambda x: hf_rates(tmp_path, x, max_steps=FAR, warmup_steps=4)
+    )
+    assert rates == pytest.approx(expected, abs=1e-6)
+
+
+@pytest.mark.parametrize(("length", "interval"), [(FAR, "step"), (7, "epoch")])
+def test_lightning_schedule_spans_total_tokens(length, interval):
+    def train(diloco):
+        return pl_rates(diloco, lambda x: lr_scheduler.CosineAnnealingLR(x, length), interval)
+
+    rates, expected = with_total_tokens(lightning, 10, train)
+    assert rates == pytest.approx(expected, abs=1e-6)
 
 
 def test_lightning_keeps_the_warmup_of_a_sequence():
