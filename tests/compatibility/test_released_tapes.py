@@ -1,0 +1,48 @@
+"""A release's full tapes of unequal learners and of relays replay today."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from synchronizer_server.tape.reader import Tape
+from tests.compatibility import stored
+from tests.compatibility.test_released_files import output_of
+from tests.compatibility.versions import TODAY, recorded, releases_from, unpack
+
+pytestmark = pytest.mark.parametrize("release", releases_from("0.4.0"))
+
+RUNS = ("unequal", "relayed")
+
+
+def tape_of(release, name, folder) -> Tape:
+    unpack(recorded(release) / f"{name}.tar.xz", folder)
+    return Tape(folder / "store/tape")
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
+    unpack(recorded(release) / f"{name}.tar.xz", tmp_path)
+    assert "the same decisions" in output_of("replay", tmp_path, "--decisions")
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("same_kernels")
+@pytest.mark.parametrize("name", RUNS)
+def test_tape_replays_bit_for_bit(release, name, tmp_path):
+    readings = unpack(recorded(release) / f"{name}.tar.xz", tmp_path)
+    assert stored.replay_hash(TODAY, tmp_path) == readings["replay"]
+
+
+@pytest.mark.parametrize("name", ["unequal"])
+def test_tape_has_leases_and_a_learner_that_misses_rounds(release, name, tmp_path):
+    tape = tape_of(release, name, tmp_path)
+    pushes = Counter(push.learner_id for x in tape for push in x.round.contributions)
+    assert tape.settings.data_mode == "leases"
+    assert 0 < pushes["learner-2"] < 0.8 * pushes["learner-0"]
+
+
+def test_tape_has_the_sums_of_two_relays_in_one_round(release, tmp_path):
+    tape = tape_of(release, "relayed", tmp_path)
+    assert any(len({push.sum for push in x.round.contributions} - {0}) == 2 for x in tape)
