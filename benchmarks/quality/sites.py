@@ -180,16 +180,16 @@ def comparisons() -> dict[str, list[tuple[str, SiteRun, SiteRun]]]:
     job = SiteRun((Site(LARGE.batch + FOREIGN.batch),), ONE_JOB)
     added, different = [], [("both texts in one batch", job, job)]
     for outer in ("isoloco", "nesterov"):
-        alone = SiteRun((LARGE,), outer)
+        alone = SiteRun((LARGE,), outer, steps=2400)
         added.append(("none", alone, alone))
-        added.append(("a third of the speed", SiteRun((LARGE, SLOW), outer), alone))
+        added.append(("a third of the speed", replace(alone, sites=(LARGE, SLOW)), alone))
         for weighting in ("paper", "tokens"):
             name = f"a third of the batch, `weighting = {weighting}`"
-            added.append((name, SiteRun((LARGE, SMALL), outer, weighting), alone))
+            added.append((name, replace(alone, sites=(LARGE, SMALL), weighting=weighting), alone))
             different.append((name, SiteRun((LARGE, FOREIGN), outer, weighting), job))
     return {
-        "The same text, against the large site alone": added,
-        "Another text in the second site, against one job on the mixture": different,
+        "The same text, 100 syncs, against the large site alone": added,
+        "Another text in the second site, 50 syncs, against one job on the mixture": different,
     }
 
 
