@@ -35,7 +35,7 @@ async def train_until(condition, *steps):
         while not condition():
             for step in steps:
                 step()
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
 
 
 def partly_frozen(seed=0):

@@ -66,7 +66,7 @@ class Script:
         async with asyncio.timeout(120):
             while not condition():
                 descend(self.model, self.optimizer)
-                await asyncio.sleep(0.002)
+                await asyncio.sleep(0.01)  # A step blocks the loop that the leader runs in.
 
     async def rounds(self, number):
         goal = self.learner.global_step + number
