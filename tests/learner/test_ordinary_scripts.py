@@ -17,15 +17,17 @@ from tests.support.learner import ordinary_scripts as scripts
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.ordinary_scripts import NUM_STEPS, ORDERS, Learner, Plain, Recipe
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
 
 
-def seeds(first, num_rounds=4):
-    """One recipe for each order, and more of them before a release."""
+def seeds(first, *orders, num_rounds=4):
+    """One recipe for each of these orders, and several for every order before a release."""
     numbers = range(first * len(ORDERS), (first + num_rounds) * len(ORDERS))
-    more = [pytest.param(x, marks=pytest.mark.release) for x in numbers[len(ORDERS) :]]
-    return pytest.mark.parametrize("seed", [*numbers[: len(ORDERS)], *more])
+    chosen = [numbers[ORDERS.index(order)] for order in orders]
+    more = for_release(*(x for x in numbers if x not in chosen))
+    return pytest.mark.parametrize("seed", [*chosen, *more])
 
 
 class Killed(Exception):  # noqa: N818
@@ -88,7 +90,7 @@ def assert_same(rows, expected, but=()):
             assert row.get(name) == plain.get(name), f"{name} of step {plain.get('step')}"
 
 
-@seeds(0)
+@seeds(0, "sequential", "shuffled", "ramp")
 async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(tmp_path, seed):
     recipe, merges = Recipe.drawn(seed, changes_collation=True), seed % 4 == 0
     async with launching(tmp_path, merges=merges) as launcher:
@@ -96,7 +98,7 @@ async def test_a_learner_changes_nothing_but_the_weights_that_the_fleet_updates(
     assert_same(launcher.rows, plainly(recipe), but=["weights"] * merges)
 
 
-@seeds(20)
+@seeds(20, *ORDERS[::2])
 async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     recipe = Recipe.drawn(seed)
     async with launching(tmp_path) as launcher:
@@ -109,7 +111,7 @@ async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     assert ("DATA_NOT_RESUMED" in caplog.text) == is_anew
 
 
-@seeds(30)
+@seeds(30, *ORDERS[1::2], "generator")
 async def test_a_killed_script_continues_its_data(tmp_path, seed):
     """The first kill comes after a checkpoint, and the second also costs the disk."""
     recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)

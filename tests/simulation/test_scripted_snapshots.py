@@ -91,7 +91,11 @@ def part_of(fleet: FleetSpec, name: SnapshotName, index: int):
 
 @pytest.mark.parametrize(
     ("later", "settings"),
-    [(4, {}), (0, {"overlap": 1}), (1, {"codec_up": "fp32", "merge": "average"})],
+    [
+        (4, {}),
+        pytest.param(0, {"overlap": 1}, marks=pytest.mark.release),
+        pytest.param(1, {"codec_up": "fp32", "merge": "average"}, marks=pytest.mark.release),
+    ],
 )
 def test_a_fleet_killed_whole_and_resumed_goes_on_bit_for_bit(
     tmp_path: Path, later: int, settings: Mapping[str, object]

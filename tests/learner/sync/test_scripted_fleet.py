@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 
 import pytest
@@ -17,11 +16,10 @@ from synchronizer_server.node.assembly import Resources, assemble
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.memory_transport import InMemoryTransport
+from tests.support.learner.one_thread import TrainingThread, run_ready_tasks
 from tests.support.synchronizer.inline_runner import InlineRunner
 
 STEP_S = 0.1
-TURNS = 300
-"""Turns of the loop after which everything that one step set off has happened, by far."""
 
 
 def make_model(seed: int, dtype: torch.dtype) -> nn.Module:
@@ -40,6 +38,7 @@ class Trainee:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.5)
         self.data = torch.Generator().manual_seed(index)
         self.period = period
+        self.thread = TrainingThread()
         self.losses: list[float] = []
         self.learner = Learner(
             self.model,
@@ -49,6 +48,10 @@ class Trainee:
         )
 
     def step(self) -> None:
+        with self.thread:
+            self._train()
+
+    def _train(self) -> None:
         tokens = torch.randint(0, 16, (32,), generator=self.data)
         logits = self.model(tokens).float()
         loss = nn.functional.cross_entropy(logits, (tokens * 3 + 1) % 16)
@@ -81,12 +84,10 @@ async def fleet(dtype: torch.dtype, periods: tuple[int, ...], num_ticks: int):
             for trainee in trainees:
                 if tick % trainee.period == 0:
                     trainee.step()
-            for _ in range(TURNS):
-                await asyncio.sleep(0)
+            await run_ready_tasks()
             # Runs just before the next tick, so pending timers can fire.
             engine.handle(ev.Tick())
-            for _ in range(TURNS):
-                await asyncio.sleep(0)
+            await run_ready_tasks()
         for trainee in trainees:
             trainee.step()
         held = [

@@ -10,12 +10,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from decoupled_diloco.errors import DilocoError, Reason
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store import DiskStore
+from tests.support.properties import examples
 from tests.support.synchronizer.store_faults import Crash, failing, logged, open_disk
 from tests.support.synchronizer.store_lineage import differing, follow, history, reason_of
 from tests.support.synchronizer.store_scenario import (
@@ -176,7 +177,7 @@ def advanced(record: RoundRecord, how: str) -> RoundRecord:
 
 
 @pytest.mark.integration
-@settings(max_examples=40)
+@examples(40)
 @given(steps=st.lists(st.tuples(ADVANCE, CRASH), max_size=8), data=st.data())
 def test_a_standby_that_crashes_again_and_again_ends_with_the_leaders_cut(
     tmp_path_factory, steps: list[tuple[str, tuple[str, int, bool]]], data: st.DataObject
