@@ -75,7 +75,7 @@ class RoundData:
     Attributes:
         length: samples of one pass; 0 for data without an end.
         issued: samples that were ever leased, each once per pass.
-        merged: of these, samples merged into every fragment, skipped by a restore or set aside.
+        merged: of these, samples merged into the model, skipped by a restore or set aside.
         leased: of these, samples on lease and not merged.
         free: of these, samples that wait for a new holder.
         returned: samples that were ever given back.

@@ -545,7 +545,7 @@ class DataStatus(_message.Message):
     num_leased: _builtins.int
     """Samples that are on lease and not merged yet."""
     num_merged: _builtins.int
-    """Samples that are merged into every fragment, over all passes."""
+    """Samples that are merged into the model, over all passes."""
     num_returned: _builtins.int
     """Samples that were given back by learners that died, over all passes."""
     def __init__(

@@ -17,10 +17,10 @@ class DataLedger:
         passes: passes over the data that were leased, with the fraction of the last; None for
             data without an end.
         leased: samples that were leased, each once per pass.
-        merged: samples merged into every fragment.
+        merged: samples merged into the model.
         open: samples that were on lease, or waited for a new holder, at the last round.
-        returned: samples given back by learners that died or left: at most these were trained
-            by more than one learner.
+        returned: samples given back because their learner died or left, or its work was
+            discarded. At most these were trained more than once.
         twice: samples merged twice.
         skipped: samples that were leased and are neither merged nor open.
         unlisted: samples merged in rounds whose line was lost with its process.

@@ -7,7 +7,7 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
 
@@ -25,6 +25,7 @@ from diloco_fleet.report.lineage import (
 from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
 from diloco_fleet.report.sites import SiteFigures, site_figures
+from diloco_fleet.report.work import WorkShares, work_shares
 from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
 
 
@@ -92,6 +93,8 @@ class Report:
         num_fragments: fragments of the layout, P. A small model has fewer than are set.
         has_learning_rates: whether any inner step recorded its learning rate.
         sites: the sites that learners or relays have named.
+        work: what became of the fleet's work.
+        work_by_learner: the same by learner id.
     """
 
     run_id: str
@@ -133,6 +136,8 @@ class Report:
     num_fragments: int | None = None
     has_learning_rates: bool = False
     sites: tuple[SiteFigures, ...] = ()
+    work: WorkShares | None = None
+    work_by_learner: Mapping[str, WorkShares] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``report.json``."""
@@ -159,6 +164,7 @@ def compute_report(
     tokens, layout = sum(x.num_tokens for x in _steps(metrics)), _layout(metrics)
     seed, last = _first_and_last_evaluation(metrics.evaluations)
     restarts, warnings = count_restarts(metrics), run_warnings(metrics)
+    work, work_by_learner = work_shares(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,
@@ -196,6 +202,8 @@ def compute_report(
         num_fragments=layout[1] if layout[0] else None,
         has_learning_rates=any(x.rates for x in _steps(metrics)),
         sites=site_figures(metrics),
+        work=work,
+        work_by_learner=work_by_learner,
     )
 
 

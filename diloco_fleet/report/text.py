@@ -16,6 +16,7 @@ from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.markdown import code_span, escaped
 from diloco_fleet.report.sites import SiteFigures
+from diloco_fleet.report.work import WorkShares
 from diloco_fleet.run_files import RunFiles
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
@@ -49,9 +50,12 @@ _DEFINITIONS: Final = f"""\
   its share is of the whole loop.
 - **tokens merged**: tokens of the contributions, over the number of fragments. It omits the
   steps made while a fragment was in flight, so it is far below **tokens** when steps are very fast.
-- **data** (where it is leased): a sample is merged once it is in every fragment; open samples were
-  on lease, or waited for a new holder, when the run ended. Samples that a learner gave back, since
-  it died or left, are trained by another one; at most these were trained by two.
+- **work**: the leader's account of each step in each fragment. A step is merged, overwritten in the
+  ordinary delay between a push and its update, or discarded by a longer delay, a missed round or a
+  crash. Steps after a fragment's last round are left out.
+- **data** (where it is leased): a sample is merged once it is in the model; open samples were on
+  lease, or waited for a new holder, when the run ended. Samples are given back and trained again if
+  their learner died or left, or if its work on them was discarded.
 - **restarts**: processes that the supervisor started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are
@@ -91,6 +95,7 @@ def markdown(report: Report) -> str:
         "![Losses](loss.png)\n",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
         _contributions(report),
+        _work(report),
         _sites(report),
         _waits(report),
         _leadership(report),
@@ -118,6 +123,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         ("tokens", f"{report.tokens:,}"),
         ("tokens merged", f"{report.tokens_merged:,}"),
+        *([] if report.work is None else [("work", _fates(report.work))]),
         ("tokens per second", _number(report.tokens_per_second)),
         ("rounds", f"{report.rounds:,}"),
         ("rounds lost", f"{report.rounds_lost:,}"),
@@ -212,6 +218,22 @@ def _contributions(report: Report) -> str:
         f"## Contributions\n\nRounds by number of contributors (rounds x contributors): "
         f"{by_count}.\n\n" + markdown_table(("learner", "rounds contributed to", "share"), rows)
     )
+
+
+def _fates(work: WorkShares) -> str:
+    return (
+        f"{work.merged:.1%} merged, {work.overwritten:.1%} overwritten, "
+        f"{work.discarded:.1%} discarded"
+    )
+
+
+def _work(report: Report) -> str:
+    rows = [
+        (escaped(name), f"{x.tokens:,}", *map(_share, (x.merged, x.overwritten, x.discarded)))
+        for name, x in report.work_by_learner.items()
+    ]
+    names = ("learner", "tokens", "merged", "overwritten", "discarded")
+    return f"## Work\n\n{markdown_table(names, rows)}" if rows else ""
 
 
 def _sites(report: Report) -> str:

@@ -19,8 +19,28 @@ _STATE_STYLES: Final = {
     "drained": "dim", "quarantine": "red", "stalled": "red",
 }  # fmt: skip
 _HAS_LEFT: Final = ("left", "drained")
-_NUMBERS: Final = ("step", "loss", "tokens/s", "behind", "up", "down", "merged", "restarts")
-_LEAST_FIRST: Final = ("down", "up", "tokens/s", "merged", "behind", "restarts", "loss", "step")
+_NUMBERS: Final = (
+    "step",
+    "loss",
+    "tokens/s",
+    "behind",
+    "up",
+    "down",
+    "merged",
+    "in model",
+    "restarts",
+)
+_LEAST_FIRST: Final = (
+    "down",
+    "up",
+    "tokens/s",
+    "merged",
+    "behind",
+    "in model",
+    "restarts",
+    "loss",
+    "step",
+)
 """The order in which columns are dropped on a narrow terminal."""
 _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 _UNBOUNDED: Final = 100_000
@@ -42,6 +62,10 @@ class LearnerTable:
         shown, leave = list(_NUMBERS), list(_LEAST_FIRST)
         if not any(restarts for _, restarts in self.processes.values()):
             leave.sort(key=lambda name: name != "restarts")  # the column is empty
+        if not any(x.HasField("merged_share") for x in self.status.learners):
+            # A leader before release 0.5.0 keeps no account.
+            shown.remove("in model")
+            leave.remove("in model")
         table = self._table(shown)
         wide = options.update(max_width=_UNBOUNDED)
         while leave and Measurement.get(console, wide, table).maximum > options.max_width:
@@ -102,6 +126,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
         "up": size(learner.bytes_up),
         "down": size(learner.bytes_down),
         "merged": f"{learner.accepted} (-{rest})" if rest else str(learner.accepted),
+        "in model": f"{learner.merged_share:.0%}" if learner.HasField("merged_share") else "-",
         "restarts": str(restarts) if restarts else "",
     }
 

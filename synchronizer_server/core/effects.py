@@ -174,7 +174,7 @@ class RoundSummary:
         grace_s: grace window granted, seconds.
         measured_h: inner steps of the median live learner since this fragment's previous merge;
             None if there was none.
-        merged_data: ranges of leased data that this round finishes merging into every fragment.
+        merged_data: ranges of leased data that this round finishes merging into the model.
         data_totals: totals of leased data after this round; None with fixed shards.
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
     """

@@ -170,7 +170,7 @@ class Round:
         persisted_as: the summary being persisted, which is later published unchanged.
         retry_at: earliest time for the next attempt to persist, seconds.
         measured_h: inner steps of the median learner since the fragment's previous merge.
-        merged_data: ranges of leased data that this round finishes merging into every fragment.
+        merged_data: ranges of leased data that this round finishes merging into the model.
         data_totals: totals of leased data after this round.
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
     """

@@ -6,6 +6,7 @@ exports only its own state.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -298,6 +299,14 @@ def _put_learner(sheet: Sheet, learner: pb.LearnerStatus, before: Baseline) -> N
         ("diloco_stalled", learner.stalled_seconds > 0),
     ):
         sheet.put(metric, value, learner=name)
+    share = learner.merged_share if learner.HasField("merged_share") else math.nan
+    sheet.put("diloco_merged_ratio", share, learner=name)
+    for fate, num_tokens in (
+        ("merged", learner.tokens_merged),
+        ("overwritten", learner.tokens_overwritten),
+        ("discarded", learner.tokens_discarded),
+    ):
+        sheet.put("diloco_work_tokens", num_tokens, learner=name, fate=fate)
     if learner.HasField("loss"):
         sheet.put("diloco_reported_loss", learner.loss, learner=name)
     for outcome, number in (

@@ -475,6 +475,7 @@ class Engine:
     def _completed(self, effect: fx.Completed) -> None:
         outcome = "complete" if self.core.state.finished else "drained"
         logger.info("%s at global step %d", outcome, effect.global_step)
+        self.rounds.journal_account()
         self.deps.journal.write(
             outcome, global_step=effect.global_step, num_tokens=self.core.state.length.num_tokens
         )

@@ -215,6 +215,8 @@ class RoundWork:
             **_site_totals(self._sites),
             **({"rolled_back": summary.rolled_back} if summary.rolled_back else {}),
         )
+        if summary.fragment == 0:
+            self.journal_account()
         for bad in (x for x in summary.merged_data if isinstance(x, SetAside)):
             self._deps.warnings.warn(
                 Reason.DATA_SET_ASIDE,
@@ -223,6 +225,12 @@ class RoundWork:
                 f"because scripts raised an exception on them {FAILURES_TO_SET_ASIDE} times. The "
                 "learners' logs have the error. Repair the record, or skip it in the script",
             )
+
+    def journal_account(self) -> None:
+        """Writes the account of work for the report; once per sync, and at the end."""
+        state = self._deps.core.state
+        learners = {name: x.work for name, x in state.account.items()}
+        self._deps.journal.write("account", term=state.term, learners=learners)
 
     def _loss(self, summary: fx.RoundSummary) -> float | None:
         """Returns the median of the contributors' latest losses, or None without any.

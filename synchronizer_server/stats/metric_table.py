@@ -159,6 +159,13 @@ _LEARNERS: Final = (
     gauge("diloco_reported_tokens_per_second", "A learner's recent throughput.", "learner"),
     counter("diloco_reported_tokens_total", "Tokens that a learner reported.", "learner"),
     counter("diloco_contributed_tokens_total", "A learner's merged tokens.", "learner"),
+    gauge("diloco_merged_ratio", "Share of a learner's work that reached the model.", "learner"),
+    gauge(
+        "diloco_work_tokens",
+        "A learner's merged, overwritten and discarded tokens; each counts once per fragment.",
+        "learner",
+        "fate",
+    ),
     counter("diloco_answered_pushes_total", "A learner's answered pushes.", "learner", "outcome"),
     counter(
         "diloco_exchanged_bytes_total", "Payload bytes from and to a learner.", "learner", "leg"
@@ -194,8 +201,8 @@ _SAFETY: Final = (
     counter("diloco_snapshots_total", "Snapshots that ended: complete or failed.", "result"),
     gauge("diloco_data_epoch", "Current epoch of leased data, from 0."),
     gauge("diloco_data_samples", "Samples of this epoch: free or leased.", "state"),
-    counter("diloco_data_merged_total", "Samples that are merged into every fragment."),
-    counter("diloco_data_returned_total", "Samples reclaimed from dead learners."),
+    counter("diloco_data_merged_total", "Samples that are merged into the model."),
+    counter("diloco_data_returned_total", "Samples reclaimed after a death or discarded work."),
 )
 
 _SHARDS: Final = (

@@ -30,8 +30,8 @@ class Baseline:
     Attributes:
         reported: tokens that each learner had reported.
         merged: tokens of each learner that were merged.
-        data_merged: samples merged into every fragment.
-        data_returned: samples reclaimed from dead learners.
+        data_merged: samples merged into the model.
+        data_returned: samples reclaimed after a death or discarded work.
     """
 
     reported: Mapping[str, int] = field(default_factory=dict)

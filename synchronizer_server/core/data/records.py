@@ -75,7 +75,7 @@ class LeaseRecord:
         epoch: pass over the data.
         start: first position of the range.
         stop: one past the last position.
-        merged_to: position up to which the range is merged into every fragment.
+        merged_to: position up to which the range is merged into the model.
     """
 
     learner_id: str
@@ -112,7 +112,7 @@ class DataRecord:
         epoch: epoch of the first sample that was never leased.
         position: its position.
         next_lease_id: id of the next lease.
-        num_merged: samples merged into every fragment, skipped by a restore or set aside.
+        num_merged: samples merged into the model, skipped by a restore or set aside.
         num_returned: samples that were reclaimed, over all epochs.
         returned: reclaimed ranges that wait for a new holder, in order.
         lost: incarnations whose leases were taken back, by learner id.
@@ -147,7 +147,7 @@ class DataTotals:
     Attributes:
         length: samples per epoch; 0 for endless data.
         issued: samples ever leased, each once per epoch; the sum of the next three.
-        merged: samples merged into every fragment.
+        merged: samples merged into the model.
         leased: samples on lease and not merged.
         free: reclaimed samples that wait for a new holder.
         returned: samples that were ever reclaimed.

@@ -23,6 +23,14 @@ const labels = (learner) =>
 // Reads an own property only: a learner may be named like an inherited one, such as "constructor".
 const own = (object, name) => (Object.hasOwn(object, name) ? object[name] : undefined);
 
+function lostWork(learner) {
+  const settled = learner.tokens_merged + learner.tokens_overwritten + learner.tokens_discarded;
+  if (!settled) return "";
+  const overwritten = percent(learner.tokens_overwritten / settled);
+  const discarded = percent(learner.tokens_discarded / settled);
+  return `${overwritten} overwritten in the ordinary delay, ${discarded} discarded`;
+}
+
 const columns = [
   {
     name: "learner",
@@ -74,6 +82,13 @@ const columns = [
       return rest ? `${count(rest)} left out` : "";
     },
     title: ({ learner }) => `${learner.dropped} dropped, ${learner.refused} refused`,
+  },
+  {
+    name: "in model",
+    what: "merged share: how much of its work has reached the model",
+    number: true,
+    text: ({ learner }) => dash(learner.merged_share, percent),
+    title: ({ learner }) => lostWork(learner),
   },
   {
     name: "last refusal",

@@ -14,6 +14,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.losses import LossJudge, Spike
+from synchronizer_server.core.health.shares import ShareJudge
 from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.dependencies import Dependencies
@@ -51,6 +52,7 @@ class HealthMonitor:
         self._state = deps.core.state
         self._warnings = deps.warnings
         self._mistakes = MistakeMonitor(self._state, self._warnings)
+        self._shares = ShareJudge(self._state)
         self.peers = PeerMonitor(self._state, self._warnings, handle)
         self._journal = deps.journal
         self._diverged: set[str] = set()
@@ -109,6 +111,8 @@ class HealthMonitor:
         """Takes a published round, and looks for a spike."""
         state = self._state
         self._mistakes.on_published()
+        for name, message in self._shares.on_published(summary).items():
+            self._warnings.set(Reason.WORK_DISCARDED, name, message)
         if self._published_at is None and state.first_step > 1:
             self._note_fault("the synchronizer came back from a restart or failover")
         pause_s = 0.0 if self._published_at is None else state.now - self._published_at

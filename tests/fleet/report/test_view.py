@@ -383,6 +383,12 @@ def test_leased_data_and_the_tokens_of_every_learner_are_shown():
     assert "and 13 more" in shown_text(seen)
 
 
+def test_table_shows_each_learners_merged_share() -> None:
+    seen = admin_pb2.GetStatusResponse()
+    seen.learners.add(learner_id="far", state="live", merged_share=0.46)
+    assert any("far" in line and "46%" in line for line in shown_text(seen).splitlines())
+
+
 def shown_text(seen: admin_pb2.GetStatusResponse) -> str:
     console = Console(file=io.StringIO(), width=400)
     console.print(render(scene(status=seen)))

@@ -181,6 +181,8 @@ async def test_values_agree_with_the_status_and_with_the_lines_of_the_journal(tm
         assert scrape("diloco_reported_loss", learner=name) == 2.5
         assert scrape("diloco_reported_tokens_total", learner=name) == 4 * 64
         assert scrape("diloco_contributed_tokens_total", learner=name) == learner.tokens_merged
+        assert scrape("diloco_work_tokens", learner=name, fate="merged") == learner.tokens_merged
+        assert scrape("diloco_merged_ratio", learner=name) == learner.merged_share > 0
         assert scrape("diloco_versions_behind", learner=name) == learner.versions_behind == 4
         assert scrape("diloco_answered_pushes_total", learner=name, outcome="accepted") == 4
         assert scrape("diloco_exchanged_bytes_total", learner=name, leg="push") == up / 2

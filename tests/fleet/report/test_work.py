@@ -1,0 +1,23 @@
+"""The report shows the newest account of the highest term."""
+
+from diloco_fleet.report.text import markdown
+from diloco_fleet.report.work import WorkShares
+from tests.fleet.report.test_warnings import report_of
+
+
+def account(term, **learners):
+    return {"kind": "account", "time": 1.0, "term": term, "learners": learners}
+
+
+def test_report_gives_the_fates_of_the_fleets_work_and_of_each_learners():
+    newest = account(2, a=[30, 90, 10, 0], b=[28, 40, 10, 50], idle=[0, 0, 0, 0])
+    older = [account(term, a=[1, 1, 0, 0]) for term in (2, 1)]
+    report = report_of(synchronizer=[older[0], newest, account(2, a="damaged"), older[1]])
+    assert report.work == WorkShares(tokens=58, merged=0.65, overwritten=0.1, discarded=0.25)
+    assert "| b | 28 | 40.0% | 10.0% | 50.0% |" in markdown(report)
+
+
+def test_journal_of_an_earlier_release_has_no_account():
+    report = report_of(synchronizer=[])
+    assert report.work is None
+    assert "## Work" not in markdown(report)

@@ -1,0 +1,158 @@
+"""A simulated fleet whose published model shows exactly which steps have reached which fragment.
+
+Every inner step of the fleet moves one element of each fragment, which no other step moves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+from unittest import mock
+
+import numpy as np
+import torch
+
+from decoupled_diloco.layout import Role, TensorSpec
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.simulation.convergence import run_until
+from diloco_fleet.simulation.fleet import Fleet
+from diloco_fleet.simulation.loop import Process
+from diloco_fleet.simulation.run import running
+from learner_client import Learner, Runtime
+from learner_client.transport import GrpcTransport
+
+MAX_STEPS = 4096
+
+
+@dataclass
+class Site:
+    """One learner's speed, batch and link. A test may change them while the fleet runs."""
+
+    step_s: float = 1.0
+    batch: int = 2
+    push_s: float = 0.0
+
+
+class MarkedStep(NamedTuple):
+    learner_id: str
+    num_tokens: int
+    samples: list[int]
+
+
+class MarkedFleet(Fleet):
+    """A leader, a standby, and learners ``l0``, ``l1`` and so on. Step i moves element i."""
+
+    def __init__(self, sites: Sequence[Site], seed: int, **changes) -> None:
+        settings = RunSettings(
+            **{"num_fragments": 6, "sync_interval": 12, **changes},
+            run_id="marked",
+            num_learners=len(sites),
+            merge="average",
+            codec_up="fp32",
+            codec_down="fp32",
+        )
+        tensors = [
+            TensorSpec(name=f"layers.{i}", shape=(MAX_STEPS,), dtype="float32", role=Role.BODY)
+            for i in range(settings.num_fragments)
+        ]
+        with mock.patch("diloco_fleet.simulation.fleet._tensors", return_value=tensors):
+            super().__init__(settings, 2, random.Random(seed))
+        self.steps: list[MarkedStep] = []
+        self.learners = [_MarkingLearner(self, f"l{i}", site) for i, site in enumerate(sites)]
+
+    @property
+    def engine(self):
+        return self.leader().engine
+
+    def run_to(self, num_syncs: float) -> None:
+        """Runs until a leader has committed this many syncs."""
+        goal = num_syncs * self.settings.num_fragments
+        assert run_until(
+            self, 2000, lambda: self.leader() and self.engine.core.state.committed >= goal
+        )
+
+    def restart(self, process: Process, after_s: float) -> None:
+        process.kill()
+        self.scheduler.call_later(after_s, process.start)
+
+    def marks(self) -> np.ndarray:
+        """Returns whether each step has moved each published fragment, bool [P, steps]."""
+        states = self.oracle.lineages.states
+        versions = enumerate(self.engine.updates.versions())
+        return np.array([states[x].published[: len(self.steps)] != 0 for x in versions])
+
+    def merged_share(self, learner_id: str) -> float:
+        """Reads a learner's share from the model, up to the newest mark of each fragment."""
+        tokens = np.array([x.num_tokens * (x.learner_id == learner_id) for x in self.steps])
+        rows = [np.trim_zeros(row, "b") for row in self.marks()]
+        return sum(tokens[: len(x)] @ x for x in rows) / sum(tokens[: len(x)].sum() for x in rows)
+
+
+@contextlib.contextmanager
+def marked_fleet(*sites: Site, seed=0, **settings) -> Iterator[MarkedFleet]:
+    fleet = MarkedFleet(sites, seed, **settings)
+    with running(fleet):
+        yield fleet
+
+
+class _MarkingLearner(Process):
+    """A learner process, which is also its own `Parameters`."""
+
+    def __init__(self, fleet: MarkedFleet, learner_id: str, site: Site) -> None:
+        super().__init__(fleet.scheduler, learner_id)
+        self.fleet = fleet
+        self.site = site
+        self.tensors = fleet.environment.layout.tensors
+
+    async def main(self) -> None:
+        fleet = self.fleet
+        rng = random.Random(fleet.environment.rng.random())
+        self.weights = torch.zeros(len(self.tensors), MAX_STEPS)
+        self.learner = learner = Learner(
+            self,
+            learner_id=self.name,
+            address=fleet.environment.addresses,
+            join_timeout_s=None,
+            connect=lambda address: _Link(self, address),
+            runtime=Runtime(rng=rng, has_threads=False),
+        )
+        await learner.__aenter__()
+        while True:
+            await asyncio.sleep(self.site.step_s * rng.uniform(0.95, 1.05))
+            is_leased = fleet.settings.data_mode == "leases"
+            samples = learner.data.take(self.site.batch) if is_leased else []
+            if samples is not None:
+                num_tokens = self.site.batch * rng.randint(24, 32)
+                self.weights[:, len(fleet.steps)] = 1
+                fleet.steps.append(MarkedStep(self.name, num_tokens, [i for _, i in samples]))
+                learner.step(num_tokens=num_tokens)
+
+    def read_fragment(self, fragment, out):
+        out.copy_(self.weights[fragment.index])
+
+    def write_fragment(self, fragment, vector):
+        self.weights[fragment.index] = vector
+
+    def local_view_of(self, fragment, vector):
+        return vector
+
+
+class _Link(GrpcTransport):
+    """Delays the bytes of each push."""
+
+    def __init__(self, learner: _MarkingLearner, address: str) -> None:
+        super().__init__(address, opener=learner.fleet.environment.rpc.open_channel)
+        self._site = learner.site
+
+    async def push(self, requests):
+        async def delayed():
+            async for request in requests:
+                yield request
+                if request.header.global_step:
+                    await asyncio.sleep(self._site.push_s)
+
+        return await super().push(delayed())
