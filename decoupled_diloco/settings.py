@@ -36,8 +36,8 @@ class RunSettings:
     )
     quorum: int = setting(
         1,
-        "minimum number of learners per round (K); a higher value waits for slow or dead learners. "
-        "Applies to a new run; change it live afterwards",
+        "minimum number of learners per round (K); a higher value waits for dead learners and slow "
+        "links. Applies to a new run; change it live afterwards",
         Group.ROUNDS,
         bounds=(1, inf),
     )
