@@ -3,12 +3,12 @@
 import random
 
 import pytest
-from tests.support.tiers import for_release
 
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.shares import Cause
 from synchronizer_server.leader.status import status_message
 from tests.support.marked_fleet import MarkedFleet, Site, marked_fleet
+from tests.support.tiers import for_release
 
 LEASES = {"data_mode": "leases", "data_lease_length": 32}
 
