@@ -326,8 +326,7 @@ def _disturbed_run(source: Source, run: Path) -> None:
         for command in ("snapshot", "rollback 1 --reason test", "quorum set 1", "drain learner-1"):
             source.run("diloco_fleet.cli", *command.split(), "--run-dir", run, folder=Path())
         wait_for_rounds(2)
-        fleet.popen.terminate()
-        fleet.popen.wait()
+        fleet.stop()
 
 
 def _distributed_checkpoint(folder: Path) -> dict:

@@ -90,7 +90,7 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
             learner = stack.enter_context(sources[version].start(*script, log=run / name))
             learner.wait_until((run / f"{name}.trained").exists)
             if donor is not None:
-                donor.popen.kill()
+                donor.kill()
             donor = learner
     assert len({(run / f"{name}.safetensors").read_bytes() for name in chain}) == 1
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.polling import wait_for
+from benchmarks.harness.process import environment
+from benchmarks.harness.process_set import ProcessSet
 from decoupled_diloco.errors import DilocoError
 from diloco_fleet.admin.status import StatusClient, find_leader
 from diloco_fleet.local.plan import free_ports
@@ -30,20 +29,19 @@ NUM_ROUNDS = 8
 """Two full syncs, within which every fragment is logged and checkpointed."""
 
 
-class MixedFleet:
+class MixedFleet(ProcessSet):
     """Redis, two synchronizers and two learners, each started from a source of choice."""
 
     def __init__(self, stack: contextlib.ExitStack, run: Path) -> None:
-        self._stack, self.files, self._processes = stack, RunFiles(run), {}
+        super().__init__(stack, run, cwd=run)
+        self.files = RunFiles(run)
         self._redis_port, *ports = free_ports(0, 0, 0)
         self._addresses = [f"127.0.0.1:{port}" for port in ports]
         write_key(self.files.key)
         self.files.metrics.mkdir(exist_ok=True)
-        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        command = [find_redis_server({"PATH": path}, otherwise="skip this test"), "--save", ""]
+        command = [find_redis_server(environment(), otherwise="skip this test"), "--save", ""]
         command += ["--bind", "127.0.0.1", "--port", str(self._redis_port)]
-        redis = stack.enter_context(subprocess.Popen(command, cwd=run, stdout=subprocess.DEVNULL))
-        stack.callback(redis.kill)
+        self.start("redis", command)
 
     def serve(self, index: int, source) -> None:
         name, address = f"synchronizer-{index}", self._addresses[index]
@@ -64,18 +62,14 @@ class MixedFleet:
         )
 
     def _start(self, name: str, source, *command) -> None:
-        self.kill(name)
-        log = self.files.root / f"{name}.log"
-        self._processes[name] = self._stack.enter_context(source.start(*command, log=log))
-
-    def kill(self, name: str) -> None:
-        if (process := self._processes.pop(name, None)) is not None:
-            process.popen.kill()
-            process.popen.wait()
+        """Starts a module, in place of the process of this name if there is one."""
+        if name in self.processes:
+            self.kill(name)
+        self.start(name, [sys.executable, "-m", *command], **source.environment())
 
     def settle(self, *, standby: bool = True) -> int:
         """Waits for a standby in sync, then for rounds of both learners; returns the leader."""
-        leader = wait_for(lambda: self._find_leader(standby), "a leader", ended=self._exits)
+        leader = self.wait_until(lambda: self._find_leader(standby), "a leader")
         index = self._addresses.index(leader)
         journal = self.files.metrics_of(f"synchronizer-{index}")
         before = len(read_lines(journal))
@@ -85,7 +79,7 @@ class MixedFleet:
             contributors = {name for x in rounds[2:] for name in x["contributors"]}
             return len(rounds) >= NUM_ROUNDS and contributors == LEARNERS
 
-        wait_for(has_merged, "rounds of both learners", ended=self._exits)
+        self.wait_until(has_merged, "rounds of both learners")
         return index
 
     def _find_leader(self, standby: bool) -> str | None:
@@ -101,15 +95,13 @@ class MixedFleet:
                 return leader.address
         return None
 
-    def _exits(self) -> str:
-        exited = [x for x in self._processes.values() if x.popen.poll() is not None]
-        return "".join(process.log.read_text() for process in exited)
-
 
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]
     settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
     run = prepare(released, tmp_path, settings.replace("quorum = 2", "quorum = 1"))
+    # The first fork waits for imports. A running fleet would meanwhile add rounds to the replay.
+    TODAY.run("learner_client.cli", "--help", folder=tmp_path)
     with contextlib.ExitStack() as stack:
         fleet = MixedFleet(stack, run)
 

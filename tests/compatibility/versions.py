@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tarfile
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.process import Process
 from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
 RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66", "0.3.0": "7cc3edb", "0.4.0": "a54f390"}
@@ -102,49 +101,15 @@ class Source:
     @contextlib.contextmanager
     def start(self, module: str, *arguments: object, log: Path) -> Iterator[Process]:
         """Starts ``python -m module`` in the folder of its log, and kills it on exit."""
-        with log.open("wb") as output:
-            popen = subprocess.Popen(
-                [sys.executable, "-m", module, *map(str, arguments)],
-                cwd=log.parent,
-                env=self.environment(),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-            )
-        try:
-            yield Process(popen, log)
-        finally:
-            popen.kill()
-            popen.wait()
+        command = [sys.executable, "-m", module, *arguments]
+        log.unlink(missing_ok=True)
+        with contextlib.ExitStack() as stack:
+            yield Process(stack, command, log, self.environment(), cwd=log.parent)
 
     def run(self, module: str, *arguments: object, folder: Path) -> str:
         """Runs ``python -m module`` in a folder; asserts success and returns its output."""
         with self.start(module, *arguments, log=folder / "command.log") as process:
             return process.finish()
-
-
-@dataclass(frozen=True)
-class Process:
-    """A started process and the file that takes its output."""
-
-    popen: subprocess.Popen[bytes]
-    log: Path
-
-    def finish(self) -> str:
-        """Waits for the exit; asserts success and returns the output."""
-        assert self.popen.wait(PATIENCE_S) == 0, self.log.read_text()
-        return self.log.read_text()
-
-    def wait_until(self, condition: Callable[[], object]) -> None:
-        """Polls a condition; fails if the process exits first."""
-        deadline = time.monotonic() + PATIENCE_S
-        while True:
-            is_running = self.popen.poll() is None
-            if condition():
-                return
-            assert is_running, self.log.read_text()
-            assert time.monotonic() < deadline, self.log.read_text()
-            time.sleep(0.05)
 
 
 TODAY = Source(ROOT)

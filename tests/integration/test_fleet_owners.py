@@ -51,8 +51,7 @@ def test_a_deployment_with_an_owner_trains_and_survives_its_loss(tmp_path):
         learner = start("learner", LOOP, leader, "learner-0")
         owner.wait_until(lambda: is_healthy(health))
         owner.wait_until(steps)
-        owner.popen.kill()
-        owner.popen.wait()
+        owner.kill()
         wanted = len(steps()) + 6
         learner.wait_until(lambda: len(steps()) >= wanted)
     assert steps()[:wanted] == list(range(1, wanted + 1))

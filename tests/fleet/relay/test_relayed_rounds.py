@@ -66,7 +66,7 @@ async def test_no_bit_depends_on_the_numbers_of_shards_and_relays(tmp_path):
     }
 
 
-@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("num_shards", [pytest.param(1, marks=pytest.mark.release), 2])
 async def test_the_link_carries_one_learners_bytes_also_for_a_join(tmp_path, num_shards):
     run = site_settings(num_learners=4, codec_up="int4", codec_down="int4", startup_wait_s=0.0)
     async with site_fleet(tmp_path, run, num_shards=num_shards) as fleet:
@@ -91,7 +91,7 @@ async def test_a_relay_that_comes_late_fetches_only_updates(tmp_path):
         assert fleet.site.num_sums == NUM_FRAGMENTS
 
 
-@pytest.mark.parametrize("num_shards", [1, 2])
+@pytest.mark.parametrize("num_shards", [pytest.param(1, marks=pytest.mark.release), 2])
 @pytest.mark.parametrize("moment", ["_sum", "_send"], ids=["holding pushes", "sending their sum"])
 async def test_a_round_outlives_its_relay(tmp_path, monkeypatch, moment, num_shards):
     expected, _ = await weights_after(tmp_path / "direct", site_settings(**EXACT), num_relays=0)
