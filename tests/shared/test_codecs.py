@@ -113,6 +113,7 @@ def test_bf16_rounds_to_nearest_even(patterns):
     assert got == [((p + 0x7FFF + ((p >> 16) & 1)) >> 16) << 16 for p in finite]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("num_elements", [0, 1, 127, 100_003])
 def test_gradients_of_any_length_survive(name, num_elements):

@@ -66,6 +66,7 @@ def log_entry() -> LogEntry:
     return LogEntry(base=BASE, result=result, step=step, checksum=checksum_of([step.gradient]))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("is_packed", [False, True])
 @pytest.mark.parametrize("layout", FORMATS, ids=lambda x: Codec(x).name)
 def test_a_damaged_payload_decodes_to_its_length_or_is_refused(layout, is_packed):

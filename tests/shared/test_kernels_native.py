@@ -163,6 +163,7 @@ def test_a_copy_keeps_every_bit_at_any_alignment(c, offset):
         assert room == bytes(offset) + data[1:] + bytes(1)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("layout", [FORMATS[0], Format(Kind.INT4, 128), Format(Kind.INT8, 1024)])
 @pytest.mark.parametrize(
     "case",
@@ -259,6 +260,7 @@ def test_a_residual_may_replace_the_one_that_is_owed(c, layout):
         assert results == results[:1] * 4, flavor
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("flavor", FLAVORS)
 @pytest.mark.parametrize("num_normal", [0, SLAB - 700])
 @pytest.mark.parametrize("alignment", [32, 64], ids=["avx2", "avx512"])

@@ -16,6 +16,7 @@ from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.simulate import ScaleOutcome, simulate
 from learner_client.state import exchange
 from synchronizer_server.node import assembly
+from tests.support.tiers import for_release
 
 CALM = FleetModel(mtbi=math.inf, duration=400.0, params=1e9)
 RUN = RunSettings()
@@ -130,7 +131,7 @@ def test_inner_state_that_takes_more_than_h_rounds_still_arrives() -> None:
     assert seconds == pytest.approx(96e9 / (1e9 - 16e9 / 48), abs=1)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [*range(3), *for_release(*range(3, 10))])
 def test_all_faults_at_once_are_decided_by_the_seed(seed: int) -> None:
     model, run = random_fleet(seed)
     model = replace(

@@ -149,7 +149,7 @@ def test_a_learner_that_leaves_gives_back_at_once_and_its_id_goes_on_with_other_
     assert watched.records[-1].data.num_returned > 0
 
 
-@pytest.mark.parametrize("drain", [False, True])
+@pytest.mark.parametrize("drain", [False, *for_release(True)])
 def test_all_learners_keep_their_data_leases_after_a_synchronizer_restart(drain):
     watched = Watched().play(
         Join(learner=0), Join(learner=1), *ticks(10, 0, 1), StopSynchronizer(drain=drain),

@@ -48,13 +48,11 @@ def test_the_command_repeats_a_seed_exactly_in_another_process(
     assert result.stderr == ""
 
 
-@pytest.mark.parametrize(
-    "drawn", [range(50), pytest.param(range(50, 200), marks=pytest.mark.release)], ids=str
-)
+@pytest.mark.parametrize("drawn", [range(40), *for_release(range(40, 200))], ids=str)
 def test_a_fleet_without_faults_loses_nothing_and_has_one_term(drawn: range) -> None:
     seeds = [seed for seed in drawn if profile_of(seed) is Profile.CALM]
     assert seeds
-    for outcome in map(run_seed, seeds):
+    for outcome in (outcome_of(seed, has_shards=False) for seed in seeds):
         assert (outcome.num_terms, outcome.rounds_lost) == (1, 0)
         assert outcome.participation >= 0.7
 

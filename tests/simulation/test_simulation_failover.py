@@ -6,6 +6,7 @@ import pytest
 
 from diloco_fleet.simulation.faults import WRITES, around
 from tests.simulation.simulation_scenarios import FOREVER_S, SCENARIOS, directed_fleet
+from tests.support.tiers import for_release
 
 every_seed = pytest.mark.parametrize(
     "seed", [0, *(pytest.param(x, marks=pytest.mark.release) for x in (1, 2))]
@@ -159,7 +160,8 @@ def test_the_oracle_lets_a_term_begin_again_only_if_it_left_no_trace():
             oracle.on_term_begun("store-a", "a", 1, None)
 
 
-def test_a_standby_reports_how_long_it_has_waited_without_a_leader():
+@pytest.mark.parametrize("outage_s", [15.0, *for_release(150.0)])
+def test_a_standby_reports_how_long_it_has_waited_without_a_leader(outage_s):
     """The count starts when the leader is lost, and survives attempts to lead that fail."""
     with directed_fleet(0, lease_timeout_s=1.0) as fleet:
         leader, standby = fleet.until_healthy()
@@ -172,12 +174,12 @@ def test_a_standby_reports_how_long_it_has_waited_without_a_leader():
         assert waited_s() > 20.0, "it has followed this leader for so long"
         leader.kill()
         fleet.lease_store.kill()
-        fleet.wait(150.0)
-        assert waited_s() == pytest.approx(150.0, abs=1.0)
+        fleet.wait(outage_s)
+        assert waited_s() == pytest.approx(outage_s, abs=1.0)
         fill_disk(standby)
         fleet.lease_store.start()
         fleet.wait(10.0)
-        assert waited_s() == pytest.approx(160.0, abs=1.0)
+        assert waited_s() == pytest.approx(outage_s + 10, abs=1.0)
         standby.disk_full_until = 0.0
         check_takes_over(fleet, standby)
         leader.start()

@@ -90,6 +90,7 @@ def test_training_resumes_bit_for_bit_from_a_peer_state(kind, dtype, trained_bef
     assert same(state.capture(), donor_state.capture())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("is_disposable", [True, False])
 def test_fresh_optimizer_keeps_the_given_tensors_only_if_they_are_disposable(kind, is_disposable):

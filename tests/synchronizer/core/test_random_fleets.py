@@ -14,6 +14,7 @@ import pytest
 from synchronizer_server.core.synchronizer import SynchronizerCore
 from tests.support.core.models import Faults, small_settings
 from tests.support.core.simulation import World
+from tests.support.tiers import for_release
 
 NUM_WORLDS = int(os.environ.get("DILOCO_WORLDS", "30"))
 
@@ -44,7 +45,7 @@ def random_world(seed: int, kind: type[World] = World) -> World:
     return kind(settings, seed=seed, step_s=step_s, faults=faults)
 
 
-@pytest.mark.parametrize("seed", range(NUM_WORLDS))
+@pytest.mark.parametrize("seed", [*range(10), *for_release(*range(10, NUM_WORLDS))])
 def test_random_fleet_keeps_the_invariants_and_recovers(seed):
     world = random_world(seed)
     world.run(until=25.0)
@@ -91,7 +92,7 @@ def test_same_seed_gives_the_same_simulation():
     assert fingerprint() == fingerprint()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(3), *for_release(*range(3, 8))])
 def test_skipping_the_full_scan_changes_no_effect(seed, monkeypatch):
     """The reference looks at everything after every event."""
     handle = SynchronizerCore.handle
@@ -131,7 +132,9 @@ def test_undisturbed_at_equal_speeds_all_take_part_and_h_is_as_set():
     assert world.outcomes["accepted"] > 0.98 * sum(world.outcomes.values())
 
 
-@pytest.mark.parametrize(("slowness", "share"), [(2, 0.4), (20, 0.03)])
+@pytest.mark.parametrize(
+    ("slowness", "share"), [(2, 0.4), pytest.param(20, 0.03, marks=pytest.mark.release)]
+)
 def test_slow_learner_blocks_no_round_and_still_contributes(slowness, share):
     """Slower than 1/H it could not: every fragment would be overwritten within each step."""
     settings = small_settings(sync_interval=24, num_fragments=24)

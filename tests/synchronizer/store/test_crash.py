@@ -65,6 +65,7 @@ def prepare(store: DiskStore, scenario: str) -> tuple[RoundRecord | None, RoundR
     return before, takeover(before, 2)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("after_effect", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 @pytest.mark.parametrize("scenario", ["seed", "round", "takeover"])

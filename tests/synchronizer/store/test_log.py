@@ -80,6 +80,7 @@ def test_fragments_take_turns_and_the_next_record_adopts_each_checkpoint(make):
         assert own == list(range(own[0], 48, 4 * NUM_FRAGMENTS))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("num_retained", [0, 2])
 def test_logs_and_files_stay_bounded(make, num_retained):
     store, names = make(num_retained=num_retained)
