@@ -14,7 +14,7 @@ from synchronizer_server.capacity import costs
 
 RESULTS = Path(__file__).parents[3] / "benchmarks/speed/results"
 RECORD = json.loads((RESULTS / "cost.json").read_text())
-FIGURES = RECORD["figures"] | {goal["what"]: goal["values"] for goal in RECORD["goals"]}
+FIGURES = RECORD["figures"]
 CASE = f"{costs.MEASURED_PARAMETERS // 10**6}M x {costs.MEASURED_LEARNERS}"
 
 
