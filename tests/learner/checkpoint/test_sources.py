@@ -53,7 +53,7 @@ async def record_history(folder):
     """Leaves a run that was restored from a snapshot and has trained on, with all its files."""
     snapshots = folder / "snapshots"
     async with (
-        running(folder / "lost", 1, SETTINGS, snapshots=snapshots) as fleet,
+        running(folder / "store", 1, SETTINGS, snapshots=snapshots) as fleet,
         Script(fleet, folder, snapshots=snapshots) as first,
     ):
         await first.rounds(60)
