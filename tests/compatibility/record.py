@@ -3,8 +3,8 @@
     .venv-integrations/bin/python -m tests.compatibility.record RELEASE [PART...]
 
 The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
-``sharded-snapshot``, ``index`` and ``islands``, and from 0.4.0 on ``tapes``, ``slow-link``,
-``branch`` and ``states``. Run it only to record more than is recorded already. It extracts the
+``sharded-snapshot``, ``index`` and ``islands``, and from 0.4.0 on ``tapes``, ``branch`` and
+``states``. Run it only to record more than is recorded already. It extracts the
 release's commit from the git history and calls itself again with that source first on the path.
 """
 
@@ -83,21 +83,6 @@ evaluate_every = 1000
 {fleet}
 """
 _LEASES = 'data_mode = "leases"\ndata_lease_length = 8'
-_SLOW_LINK = """\
-about = "A push of learner-2 takes several inner steps."
-duration_s = 14
-[steady]
-crashes = 0
-[[faults]]
-fault = "bandwidth"
-who = "learner-2"
-mbit_per_s = 0.2
-at_s = [1]
-duration_s = 10
-recovery_s = 30
-[fleet]
-learners = 3
-"""
 
 
 def record_surface(source: Source, target: Path) -> None:
@@ -232,22 +217,8 @@ def record_tapes(source: Source, target: Path) -> None:
     for name, flags in runs.items():
         where = ("--run-dir", name, "--config", "leases.toml")
         source.run("diloco_fleet.cli", "run", *where, *flags.split(), folder=Path())
-        _pack_tape(source, Path(name), target / f"{name}.tar.xz")
-
-
-def record_slow_link(source: Source, target: Path) -> None:
-    """A real run in which the link of one learner is congested for a while."""
-    shutil.copy(ROOT / "LICENSE", ".")
-    settings = _SETTINGS.format(run=_LEASES, fleet="").replace("num_learners = 2\n", "")
-    Path("slow.toml").write_text(_SLOW_LINK + re.sub(r"(?m)^\[", "[fleet.", settings))
-    source.run("diloco_fleet.cli", "chaos", "run", "slow.toml", "--out", "chaos", folder=Path())
-    [store] = Path("chaos").rglob("store")
-    _pack_tape(source, store.parent, target / "slow-link.tar.xz")
-
-
-def _pack_tape(source: Source, run: Path, archive: Path) -> None:
-    _write(run / "readings.json", {"replay": stored.replay_hash(source, run)})
-    pack(run, archive, "readings.json config.toml data store/tape")
+        _write(Path(name, "readings.json"), {"replay": stored.replay_hash(source, Path(name))})
+        pack(Path(name), target / f"{name}.tar.xz", "readings.json config.toml data store/tape")
 
 
 def record_branch(source: Source, target: Path) -> None:
@@ -354,7 +325,6 @@ _PARTS = {
     "islands": record_islands,
     "chart": record_chart,
     "tapes": record_tapes,
-    "slow-link": record_slow_link,
     "branch": record_branch,
     "states": record_states,
 }

@@ -35,9 +35,8 @@ def test_tape_replays_bit_for_bit(release, name, tmp_path):
     assert stored.replay_hash(TODAY, tmp_path) == readings["replay"]
 
 
-@pytest.mark.parametrize("name", ["unequal"])
-def test_tape_has_leases_and_a_learner_that_misses_rounds(release, name, tmp_path):
-    tape = tape_of(release, name, tmp_path)
+def test_tape_has_leases_and_a_learner_that_misses_rounds(release, tmp_path):
+    tape = tape_of(release, "unequal", tmp_path)
     pushes = Counter(push.learner_id for x in tape for push in x.round.contributions)
     assert tape.settings.data_mode == "leases"
     assert 0 < pushes["learner-2"] < 0.8 * pushes["learner-0"]
