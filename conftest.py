@@ -20,6 +20,8 @@ pytest_plugins = [
 ]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Tests fork loader workers, and some test file may import grpc before our packages can set this.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 # At the default of 700 allocations, the garbage collector takes a tenth of the tests' CPU time.
 gc.set_threshold(10_000)

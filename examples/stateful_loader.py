@@ -22,5 +22,4 @@ if __name__ == "__main__":
         )
         for batch in loader:  # leases end with the run
             loss = train_step(model, optimizer, batch)
-            # Without num_samples, prefetched samples would count as trained.
-            learner.step(num_tokens=BATCH * CONTEXT, loss=loss, num_samples=len(batch))
+            learner.step(num_tokens=BATCH * CONTEXT, loss=loss)

@@ -56,6 +56,8 @@ class Participant(ABC):
 
     _session: Session | None = None
     _loss: float | torch.Tensor | None = None
+    _num_samples: int | None = None
+    _has_checked_leases = False
     _stepped_at = 0.0
     _has_checkpoints = _restores_itself = _has_adopted = False
 
@@ -141,8 +143,8 @@ class Participant(ABC):
                 the ranks that share a batch, the highest number counts.
             loss: training loss of this step, in nats per token. An island reports the mean of its
                 batches, weighted by their tokens.
-            num_samples: leased samples trained in this step. The default is all samples handed out
-                and not yet counted. Pass it if a DataLoader prefetches, on all ranks or on none.
+            num_samples: leased samples trained in this step. The default is the count of
+                ``record_samples``, or else all that the loop has received since the last step.
 
         Raises:
             DilocoError: ``FENCED`` if another process has joined under this learner id,
@@ -183,6 +185,33 @@ class Participant(ABC):
             )
         self._probe.recorded_rate = rate
 
+    def record_samples(self, num_samples: int) -> None:
+        """Adds to the leased samples that the next inner step counts as trained.
+
+        Only a loop that reads ahead of its ``DataLoader`` needs it, as with a prefetching thread or
+        Accelerate's loader. Call it for each batch, before the step, on all ranks or on none.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if the number is negative.
+        """
+        if num_samples < 0:
+            raise UsageError(Reason.CONFIG_INVALID, f"num_samples is {num_samples}; at least 0")
+        self._num_samples = (self._num_samples or 0) + int(num_samples)
+
+    def record_epochs(self, epochs: float) -> None:
+        """Sets the passes over the data shard so far, such as 0.5, for ``SHARDS_UNEVEN``.
+
+        Without it, inner steps report those of the loader in ``batches``, if there is one.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` if the number is negative or not finite.
+        """
+        if not 0 <= (epochs := float(epochs)) < math.inf:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"epochs is {epochs}; give a finite number >= 0"
+            )
+        self._probe.recorded_epochs = epochs
+
     def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
         check_not_capturing()
         if (
@@ -196,8 +225,9 @@ class Participant(ABC):
         step = (
             int(num_tokens),
             None if recorded is None else float(recorded),
-            None if num_samples is None else int(num_samples),
+            self._num_samples if num_samples is None else int(num_samples),
         )
+        self._num_samples = None
         self._watchdog.on_step()
         warnings = self._position.on_step(self.local_step + 1)
         is_terminated = self._send_step(step, self._position.note, warnings)
@@ -220,7 +250,20 @@ class Participant(ABC):
         for message in warnings:
             self._root.warn(Reason.DATA_NOT_RESUMED, message)
         self._probe.loaders = notes_of(self.local_step + 1, notes)
+        if self._probe.loaders is not None and not self._has_checked_leases:
+            self._check_leases()
         self._root.step(*step)
+
+    def _check_leases(self) -> None:
+        """Warns if a loader feeds the training without taking the samples that the run leases."""
+        self._has_checked_leases = True
+        if self.settings.data_mode == "leases" and not self._root.exchange.data.status.num_samples:
+            self._root.warn(
+                Reason.LEASES_UNUSED,
+                "the run leases its data, but the loader chooses its own samples, so data may "
+                "repeat or stay unread. Give it the whole data set and batch_sampler="
+                "FleetBatchSampler(learner, len(data), batch_size), or serve data_mode = shards",
+            )
 
     def batches(
         self, loader: Iterable[T], *, start: int | None = None, shuffle_seed: int | None = None
@@ -229,7 +272,7 @@ class Participant(ABC):
 
         Each epoch starts by calling ``set_epoch`` on the loader, sampler and data set, if they have
         it. The count begins at the sampler's own ``epoch``. This method does not split the data
-        among learners; use ``shard`` for that.
+        among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
         After a restart, a loader continues where this learner stopped, if it begins that epoch as
         it did before. Otherwise it starts at its first batch, with a warning. This applies only to

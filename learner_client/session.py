@@ -131,6 +131,7 @@ class Session:
             on_change=self._monitor.on_change,
             is_divided=isinstance(parameters, DividedModel),
             idle_seconds=lambda: watchdog.idle_s,
+            is_paused=lambda: watchdog.is_excused,
         )
         self._carrier = carrier_of(parameters)
         self.metrics = LearnerCollector(name, exchange, meter, security)

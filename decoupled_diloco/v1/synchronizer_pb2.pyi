@@ -831,8 +831,13 @@ class TrainingSignals(_message.Message):
     LEARNING_RATE_FIELD_NUMBER: _builtins.int
     OPENING_FIELD_NUMBER: _builtins.int
     FIRST_OPENING_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
     learning_rate: _builtins.float
     """The highest learning rate of the step; absent if it is unknown."""
+    epochs: _builtins.float
+    """Passes over the learner's data shard, with a fraction. It is 0 during the first pass over data
+    of unknown length, and absent if the learner does not see the data.
+    """
     @_builtins.property
     def opening(self) -> Global___BatchOpening:
         """The first batches of this process; absent until they are known."""
@@ -847,13 +852,19 @@ class TrainingSignals(_message.Message):
         learning_rate: _builtins.float | None = ...,
         opening: Global___BatchOpening | None = ...,
         first_opening: Global___BatchOpening | None = ...,
+        epochs: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__epochs: _TypeAlias = _typing.Literal["epochs"]  # noqa: Y015
+    _WhichOneofArgType__epochs: _TypeAlias = _typing.Literal["_epochs", b"_epochs"]  # noqa: Y015
     _WhichOneofReturnType__learning_rate: _TypeAlias = _typing.Literal["learning_rate"]  # noqa: Y015
     _WhichOneofArgType__learning_rate: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__epochs) -> _WhichOneofReturnType__epochs | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__learning_rate) -> _WhichOneofReturnType__learning_rate | None: ...
 
 Global___TrainingSignals: _TypeAlias = TrainingSignals  # noqa: Y015
@@ -896,10 +907,13 @@ class Heartbeat(_message.Message):
 
     CLOCK_FIELD_NUMBER: _builtins.int
     IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     idle_seconds: _builtins.float
     """Seconds since the training thread last stepped, ran a forward pass or was in an intended pause.
     If it has trained for longer without a step, that time. Absent if the learner does not know.
     """
+    paused: _builtins.bool
+    """True while no step is expected, as in an intended pause or a wait for leased data."""
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock."""
@@ -909,10 +923,11 @@ class Heartbeat(_message.Message):
         *,
         clock: _types_pb2.Clock | None = ...,
         idle_seconds: _builtins.float | None = ...,
+        paused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "clock", b"clock", "idle_seconds", b"idle_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "clock", b"clock", "idle_seconds", b"idle_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "clock", b"clock", "idle_seconds", b"idle_seconds", "paused", b"paused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idle_seconds: _TypeAlias = _typing.Literal["idle_seconds"]  # noqa: Y015
     _WhichOneofArgType__idle_seconds: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds"]  # noqa: Y015

@@ -14,7 +14,13 @@ from diloco_fleet.run_files import is_synchronizer
 _MIN_RISE: Final = 0.15
 _MIN_RISE_SHARE: Final = 0.1
 _MAX_NAMED_FAULTS: Final = 3
-_PASSING: Final = (Reason.STALLED, Reason.RELAY_LOST, Reason.RELAY_UNUSED, Reason.WORK_DISCARDED)
+_PASSING: Final = (
+    Reason.STALLED,
+    Reason.NOT_STEPPING,
+    Reason.RELAY_LOST,
+    Reason.RELAY_UNUSED,
+    Reason.WORK_DISCARDED,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

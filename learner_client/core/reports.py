@@ -24,12 +24,14 @@ class Signals(NamedTuple):
         opening: that of this process, once it is known.
         first_opening: that of the learner's first process, if a checkpoint had it.
         loaders: None if the script has given ``batches`` no loader.
+        epochs: passes over the data shard; 0 in the first one if its length is unknown.
     """
 
     learning_rate: float | None = None
     opening: Opening | None = None
     first_opening: Opening | None = None
     loaders: LoaderNotes | None = None
+    epochs: float | None = None
 
 
 @frequent

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import torch
-from torch.utils.data import BatchSampler
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data import loaders
@@ -76,6 +76,7 @@ class Epochs(Generic[T]):
         self.place = self._first = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
+        self._epoch_size = self._stated_epoch_size()
         self._lent: dict[str, str] = {}
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
@@ -99,11 +100,18 @@ class Epochs(Generic[T]):
                 return batch
             if isinstance(self.loader, Iterator):
                 raise StopIteration
+            self._epoch_size = num_samples or self._epoch_size
             self.place, self._rest = Place(epoch + 1, 0, num_batches), None
         raise UsageError(
             Reason.CONFIG_INVALID,
             "a pass over the loader gave no batch; check its data and drop_last",
         )
+
+    @property
+    def num_passes(self) -> float:
+        """The epochs so far, with a fraction; 0 in the first one if its length is unknown."""
+        fraction = self.place.num_samples / self._epoch_size if self._epoch_size else 0.0
+        return self.place.epoch - self._first.epoch + min(fraction, 1.0)
 
     def close(self) -> None:
         """Releases the loader's iterator, which ends its workers."""
@@ -266,6 +274,18 @@ class Epochs(Generic[T]):
 
     def _sized(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
         return zip(batches, iter(self._batch_size, None), strict=False)
+
+    def _stated_epoch_size(self) -> int:
+        """Returns the `Place.num_samples` of a whole epoch, or 0 if the loader does not show it."""
+        loader = self.loader
+        if not isinstance(loader, DataLoader):
+            return loaders.length_of(loader) * self._batch_size()
+        # The length of a batch sampler may cost a pass, and that of a loader turns on warnings.
+        if isinstance(loader.dataset, IterableDataset):
+            return loaders.length_of(loader.dataset)
+        if self.is_indexed or loader.batch_size:
+            return loaders.length_of(getattr(loader.batch_sampler, "sampler", loader.sampler))
+        return 0
 
     def _batch_size(self) -> int:
         """Returns the samples per batch that the loader states, or else 1."""

@@ -6,8 +6,8 @@
         loss = train_on(dataset[index])
         learner.step(num_tokens=...)
 
-Samples handed out before a call of ``learner.step`` count as trained in that step. If a DataLoader
-prefetches, pass the real count: ``learner.step(..., num_samples=len(batch))``.
+Samples handed out before the end of an inner step count as trained in that step, apart from those
+that a ``DataLoader`` has prefetched and not yet delivered.
 
 Ranges are leased far ahead, so that training outlasts an outage of the synchronizer. If they run
 out, the loop waits here rather than in ``learner.step``. The wait is logged with its reason and
@@ -31,6 +31,7 @@ from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases import Lease, LeaseProgress, SavedLeases
 from learner_client.data.order import SampleOrder
 from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
+from learner_client.data.prefetching import Prefetch, calling_iterator
 
 Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
@@ -120,6 +121,7 @@ class LeasedData:
         self._asked = 1
         self._held: deque[_Held] = deque()
         self._num_ahead = 0
+        self._prefetch: Prefetch | None = None
         self._reserve: int | None = None  # None whenever the leases have changed
         self._used: deque[Lease] = deque(maxlen=MAX_KEPT_LEASES)
         self._reason = "the first lease"
@@ -194,6 +196,7 @@ class LeasedData:
         self._check(shuffle_seed)
         self._check_size(num_samples)
         with self._lock:
+            self._follow_loader(calling_iterator())
             self._asked = max(self._asked, num_samples)
             if not self._has(num_samples):
                 began, self._waits_for = not self._waits_for, self._reason
@@ -257,6 +260,24 @@ class LeasedData:
     def _has(self, num_samples: int) -> bool:
         return self._num_ahead >= num_samples
 
+    def _follow_loader(self, iterator: object | None) -> None:
+        """Notes which loader takes samples now, if one does."""
+        if (before := self._prefetch) is not None:
+            if before.is_of(iterator):
+                return
+            if before.is_abandoned_for(iterator):
+                self._take_back(before.count_waiting())
+        self._prefetch = None if iterator is None else Prefetch(iterator)
+
+    def _take_back(self, num_samples: int) -> None:
+        """Lets the newest samples be handed out again, as far as they are untrained."""
+        for held in reversed(self._held):
+            count = min(held.handed_to - held.trained_to, num_samples)
+            held.handed_to -= count
+            num_samples -= count
+            if not held.is_lost:
+                self._num_ahead += count
+
     def _hand_out(self, num_samples: int) -> list[Index]:
         positions: list[Index] = []
         for held in self._held:
@@ -269,6 +290,8 @@ class LeasedData:
                 break
         self._num_samples += num_samples
         self._num_ahead -= num_samples
+        if self._prefetch is not None:
+            self._prefetch.add(num_samples)
         self.on_hand_out(positions)
         return positions
 
@@ -281,7 +304,7 @@ class LeasedData:
     # -- called at the step boundary -------------------------------------------------------------
 
     def trained(self, num_samples: int | None = None) -> LeaseProgress:
-        """Marks ``num_samples`` of the handed-out samples as trained, or all of them if None.
+        """Marks ``num_samples`` of the handed-out samples as trained, or all that the loop has.
 
         Raises:
             UsageError: CONFIG_INVALID for more samples than were handed out.
@@ -324,7 +347,8 @@ class LeasedData:
 
     def _count(self, num_samples: int | None) -> bool:
         handed = sum(x.handed_to - x.trained_to for x in self._held)
-        left = handed if num_samples is None else num_samples
+        waiting = 0 if self._prefetch is None else self._prefetch.count_waiting()
+        left = max(handed - waiting, 0) if num_samples is None else num_samples
         if not 0 <= left <= handed:
             raise UsageError(
                 Reason.CONFIG_INVALID,

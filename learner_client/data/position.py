@@ -172,6 +172,11 @@ class DataPosition:
         self._take_note()
         return warnings
 
+    @property
+    def num_passes(self) -> float | None:
+        """The fewest `Epochs.num_passes` of the loaders that fed the last step, if any did."""
+        return min((epochs.num_passes for _, epochs in self._recorded), default=None)
+
     # -- saving ----------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import dataclasses
 import functools
 import inspect
 import logging
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -20,9 +21,11 @@ from transformers.trainer_utils import has_length
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island
+from learner_client.data.loaders import length_of, swapped
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.leasing import LeasedEpochs
 from learner_client.integrations.loading import ShardedStream
-from learner_client.integrations.position import continuing
+from learner_client.integrations.position import continuing, set_batch_sampler
 from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
 from learner_client.model.deepspeed import inner_optimizer, is_engine
@@ -100,21 +103,15 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
-        run = self.learner.settings
-        if run.data_mode == "leases":
-            self.leave()
-            raise _conflict("the Trainer chooses its samples itself; serve data_mode = shards")
-        if self._loader_of is not None:
-            _become(
-                kwargs["train_dataloader"], self._loader_of(self.learner.shard, run.num_learners)
-            )
-        elif run.num_learners > 1 and not is_stream and args.data_seed is None:
-            _LOG.warning(
-                "Trainers with the same data and seed train on the same batches; pass "
-                "split_data=True, or give each learner data of its own"
-            )
+        loader = kwargs["train_dataloader"]
+        self._leased: LeasedEpochs | None = None
+        self._epoch_steps = math.ceil(length_of(loader) / args.gradient_accumulation_steps)
+        if self.learner.settings.data_mode == "leases":
+            self._take_leases(loader, args)
+        else:
+            self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
         if not (is_resumed or args.ignore_data_skip):
-            self._continue_data(kwargs["train_dataloader"], args)
+            self._continue_data(loader, args)
         self.limit_run(state.max_steps)
         scheduler = kwargs["lr_scheduler"]
         if isinstance(scheduler, AcceleratedScheduler):  # DeepSpeed has created it, and steps it.
@@ -125,6 +122,13 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 # A fractional warm-up stretches with the schedule.
                 span = dataclasses.replace(span, warmup=0)
             self.drive_scheduler(scheduler, span)
+
+    def on_substep_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Counts the leased samples of an accumulated batch."""
+        if self._leased is not None:
+            self._leased.on_batch_trained()
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -140,6 +144,10 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # again over its data-parallel ranks, so only the first passes the tokens.
         index, count = self.learner.data_parallel if isinstance(self.learner, Island) else (0, 1)
         num_tokens = 0 if index else (self._tokens_seen - before) * count // args.world_size
+        if self._leased is not None:
+            self._leased.on_batch_trained()
+        elif self._epoch_steps:
+            self.learner.record_epochs((self.learner.local_step + 1) / self._epoch_steps)
         if self.end_step(num_tokens, self._loss, is_last=state.global_step >= state.max_steps):
             # Do what the Trainer does at max_steps.
             control.should_training_stop = True
@@ -191,6 +199,33 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         num_learners = functools.cache(self.fetch_num_learners)
         trainer.get_train_dataloader = lambda: loader_of(0, num_learners())
         self._loader_of = loader_of
+
+    def _take_shard(self, loader: Any, *, has_own_order: bool) -> None:
+        num_learners = self.learner.settings.num_learners
+        if self._loader_of is not None:
+            _become(loader, self._loader_of(self.learner.shard, num_learners))
+        elif num_learners > 1 and not has_own_order:
+            _LOG.warning(
+                "Trainers with the same data and seed train on the same batches; pass "
+                "split_data=True, or give each learner data of its own"
+            )
+
+    def _take_leases(self, loader: Any, args: TrainingArguments) -> None:
+        """Makes the loader read leased samples of the whole data set, in epochs of one share."""
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self.leave)
+            if self._loader_of is None:
+                raise _conflict(
+                    "the run leases one data set to all learners; pass split_data=True and leave "
+                    "DILOCO_SPLIT_DATA unset, or serve data_mode = shards"
+                )
+            whole = self._loader_of(0, 1)
+            self._leased = LeasedEpochs(self.learner, whole, length_of(loader))
+            on_failure.pop_all()
+        set_batch_sampler(whole.base_dataloader, self._leased)
+        _become(loader, whole)
+        # The leases hold the position. Batches that the Trainer skipped would never be trained.
+        self.while_joined.enter_context(swapped(args, ignore_data_skip=True))
 
     def _continue_data(self, loader: Any, args: TrainingArguments) -> None:
         position = continuing(

@@ -124,6 +124,10 @@ class DilocoCallback(LearnerCallback, Callback):
         if trainer.global_step == self._began_at:
             return
         mean = torch.stack(self._losses).mean().item() if self._losses else None
+        # With a limit on its batches, an epoch is no pass over the data.
+        if trainer.limit_train_batches == 1 and 1 < trainer.num_training_batches < math.inf:
+            epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+            self.learner.record_epochs((self.learner.local_step + 1) / epoch_steps)
         if self.end_step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
             _stop(trainer)
         if trainer.loggers:

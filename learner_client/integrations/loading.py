@@ -41,7 +41,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         learner: the learner or island. It must have joined before the first batch.
         length: number of samples in the whole data set.
         batch_size: samples per batch on this rank.
-        batches_per_step: batches per inner step, for gradient accumulation.
+        batches_per_step: batches per inner step, from which a shard resumes. Leases ignore it.
         seed: shuffle seed. It must be the same for all learners.
 
     Raises:
@@ -90,12 +90,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._position = state["position"]
 
     def _leased(self) -> Iterator[list[int]]:
-        if (leased := self._learner.settings.data_length) != self._length:
-            raise UsageError(
-                Reason.CONFIG_CONFLICT,
-                f"the run leases {leased} samples, the data has {self._length}; serve a new run "
-                f"with data_length = {self._length}",
-            )
+        check_data_length(self._learner, self._length)
         while batch := self._learner.data.batch(self._batch_size, shuffle_seed=self._seed):
             yield [index for _, index in batch]
 
@@ -109,6 +104,7 @@ class FleetBatchSampler(Sampler[list[int]]):
                 self._position = place.local_step * self._samples_per_step
             spots = [divmod(self._position + i, len(own)) for i in range(self._batch_size)]
             self._position += self._batch_size
+            self._learner.record_epochs(self._position / len(own))
             yield [own[order(len(own), epoch=epoch, seed=self._seed)[at]] for epoch, at in spots]
 
 
@@ -199,6 +195,16 @@ class ShardedStream(IterableDataset[Any]):
                 yield sample
             if not has_data:
                 return
+
+
+def check_data_length(learner: Learner | Island, length: int) -> None:
+    """Raises ``CONFIG_CONFLICT`` unless the run leases epochs of this many samples."""
+    if (leased := learner.settings.data_length) != length:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the run leases {leased} samples, the data has {length}; serve a new run "
+            f"with data_length = {length}",
+        )
 
 
 def _place_of(reader: Learner | Island | LearnerCallback | _Place) -> _Place:

@@ -53,11 +53,11 @@ def continuing(
     # Both trainers end an epoch with a step, even if it has fewer batches.
     epoch, step = divmod(local_step, math.ceil(len(loader) / batches_per_step))
     sampler = loader.batch_sampler
-    _set_sampler(loader, _ContinuedSampler(sampler, epoch, step * batches_per_step))
+    set_batch_sampler(loader, _ContinuedSampler(sampler, epoch, step * batches_per_step))
     try:
         yield True
     finally:
-        _set_sampler(loader, sampler)
+        set_batch_sampler(loader, sampler)
 
 
 class _ContinuedSampler:
@@ -83,7 +83,8 @@ class _ContinuedSampler:
         return getattr(object.__getattribute__(self, "_sampler"), name)
 
 
-def _set_sampler(loader: DataLoader[Any], sampler: object) -> None:
+def set_batch_sampler(loader: DataLoader[Any], sampler: object) -> None:
+    """Replaces the batch sampler of an existing loader."""
     # A DataLoader refuses the assignment, and the iterator of persistent workers has the old one.
     vars(loader).update(batch_sampler=sampler, _iterator=None)
 

@@ -18,14 +18,22 @@ class IslandData:
         ranks: the island's ranks.
         batches: the ranks that share each batch, and so get the same samples.
         leased: returns the learner's leased data. Only rank 0 calls it.
+        on_end: a collective that is called when the data has ended.
 
     Attributes:
         ignores_epochs: as in ``LeasedData``. The value on rank 0 counts.
     """
 
-    def __init__(self, ranks: Ranks, batches: Batches, leased: Callable[[], LeasedData]) -> None:
+    def __init__(
+        self,
+        ranks: Ranks,
+        batches: Batches,
+        leased: Callable[[], LeasedData],
+        on_end: Callable[[], object],
+    ) -> None:
         self._ranks, self._batches = ranks, batches
         self._leased = leased
+        self._on_end = on_end
         self.ignores_epochs = False
         # Rank 0 may be inside a collective when another rank fails, and reads these as it leaves.
         self._failures = ranks.new_star()
@@ -42,6 +50,7 @@ class IslandData:
         sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
         samples = self._ranks.on_root(lambda: self._take(sum(sizes), shuffle_seed), may_wait=True)
         if samples is None:
+            self._on_end()
             return None
         own = next(i for i, batch in enumerate(self._batches) if self._ranks.rank in batch)
         start = sum(sizes[:own])

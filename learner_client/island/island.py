@@ -181,7 +181,9 @@ class Island(Participant):
             self._batches = batches = given or find_batches(ranks, parts_of(model), None, blocks)
             own = next(index for index, each in enumerate(batches) if ranks.rank in each)
             self.data_parallel = own, len(batches)
-            self.data = IslandData(ranks, batches, lambda: self._root.exchange.data)
+            self.data = IslandData(
+                ranks, batches, lambda: self._root.exchange.data, self._share_state
+            )
             if (local := inner_state or hooks.inner_state) is not None:
                 states = module, local, stateful, self._position, copies["weight_copies"]
                 self._registry = IslandRegistry(ranks, self._calls, self._parameters, *states)
@@ -302,6 +304,10 @@ class Island(Participant):
         if termination.is_requested():
             self._root.drain()
         return self._state()
+
+    def _share_state(self) -> None:
+        """Brings the properties up to date on all ranks. A collective."""
+        self._take_state(self._ranks.on_root(self._state))
 
     def _state(self) -> dict[str, Any] | None:
         """Returns what rank 0 broadcasts after every call, without what the ranks know already."""

@@ -48,6 +48,7 @@ class Exchange:
         on_change: called with every change of state, outside the lock.
         is_divided: whether copies lie on the ranks of an island, and need no buffer here.
         idle_seconds: returns for how long the training thread has shown no activity, if known.
+        is_paused: returns whether that thread has a reason not to step.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class Exchange:
         on_change: Callable[[Change], None] | None = None,
         is_divided: bool = False,
         idle_seconds: Callable[[], float | None] = lambda: None,
+        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._lock = threading.Lock()
         self._offered = threading.Condition(self._lock)
@@ -100,6 +102,7 @@ class Exchange:
         self.data.on_hand_out = self.trace.handed_out
         self._may_train: Callable[[], bool] = lambda: True
         self.idle_seconds = idle_seconds
+        self.is_paused = is_paused
 
     # -- both threads ----------------------------------------------------------------------
 

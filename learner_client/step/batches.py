@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 
+from decoupled_diloco.errors import UsageError
 from learner_client.data.position import DataPosition, Reader
 
 T = TypeVar("T")
@@ -35,7 +36,13 @@ class Batches(Generator[T, None, None]):
         if not self._may_go_on(self._reader) or self._reader.is_closed:
             self.close()
             raise StopIteration
-        batch = self._position.next_batch(self._reader)
+        try:
+            batch = self._position.next_batch(self._reader)
+        except UsageError:
+            if self._may_go_on(self._reader):
+                raise
+            self.close()  # The loader is empty because its leases have ended with the run.
+            raise StopIteration from None
         self._on_batch(batch)
         return batch
 

@@ -23,6 +23,7 @@ class LoopProbe:
 
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
+        recorded_epochs: passes over the data to report instead of the loaders'.
         fingerprints: samples the batches.
         skips: notices training without steps, on every rank.
         loaders: the record of all ranks' loaders after this step.
@@ -30,6 +31,7 @@ class LoopProbe:
 
     def __init__(self, position: DataPosition) -> None:
         self.recorded_rate: float | None = None
+        self.recorded_epochs: float | None = None
         self.fingerprints = BatchFingerprints()
         self.skips = SkippedSteps()
         self.loaders: LoaderNotes | None = None
@@ -58,8 +60,9 @@ class LoopProbe:
     def after_step(self) -> Signals:
         """Ends an inner step. Call it before the schedulers advance."""
         rate = self._highest_rate() if self.recorded_rate is None else self.recorded_rate
+        epochs = self.position.num_passes if self.recorded_epochs is None else self.recorded_epochs
         if (recorder := self._recorder) is None:
-            return Signals(rate, loaders=self.loaders)
+            return Signals(rate, loaders=self.loaders, epochs=epochs)
         for fingerprint in self.fingerprints.after_step():
             recorder.observe(fingerprint)
         if recorder.is_done:
@@ -67,7 +70,7 @@ class LoopProbe:
         own, first = recorder.opening, self.position.first_opening
         if own is not None and (first is None or first == own._replace(recurs=False)):
             first = self.position.first_opening = own
-        return Signals(rate, own, None if first == own else first, self.loaders)
+        return Signals(rate, own, None if first == own else first, self.loaders, epochs)
 
     def _highest_rate(self) -> float | None:
         """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""

@@ -59,6 +59,7 @@ class Watchdog:
 
     Attributes:
         idle_s: seconds since the last progress; None before the watch begins.
+        is_excused: whether the thread is in an intended pause, or has another reason not to step.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Watchdog:
         self._skips = skips or SkippedSteps()
         self._stacks_after_s = _STACKS_AFTER_S
         self.idle_s: float | None = None
+        self.is_excused = False
         self._thread_id = 0
         self._has_stepped = False
         self._num_pauses = self._num_iterations = 0
@@ -113,7 +115,7 @@ class Watchdog:
         # Ticks are counted instead of time, so that a process that was suspended is not blamed.
         idle_s = 0.0
         while (has_worked := self._watch_tick(done, idle_s)) is not None:
-            is_excused = self._num_pauses > 0 or self._may_idle()
+            self.is_excused = is_excused = self._num_pauses > 0 or self._may_idle()
             self._set_backstop(is_on=not is_excused)
             has_stepped, self._has_stepped = self._has_stepped, False
             idle_s = 0.0 if has_stepped or is_excused or has_worked else idle_s + _TICK_S

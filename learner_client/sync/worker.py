@@ -453,8 +453,11 @@ class Worker:
             except TimeoutError:
                 if self._turn is not turn:
                     return
-                idle_s = self._exchange.idle_seconds()
-                heartbeat = synchronizer_pb2.Heartbeat(clock=link.clock(), idle_seconds=idle_s)
+                heartbeat = synchronizer_pb2.Heartbeat(
+                    clock=link.clock(),
+                    idle_seconds=self._exchange.idle_seconds(),
+                    paused=self._exchange.is_paused(),
+                )
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
 
     async def _leave(self, link: LearnerLink) -> None:

@@ -163,7 +163,13 @@ class Trainer:
             return lambda: leased.next_batch(self._stop.is_set)
         learner.trace.shard(learner.shard, learner.local_step)
         batches = self._setup.batches(learner.shard, learner.local_step)
-        return lambda: batches.next_batch_unless(self._stop.is_set)
+
+        def next_batch() -> Batch | None:
+            batch = batches.next_batch_unless(self._stop.is_set)
+            learner.record_epochs(batches.position * trainer.batch_size / batches.num_windows)
+            return batch
+
+        return next_batch
 
     def _inner_step(self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor) -> float:
         """One step of the inner optimizer; returns the loss in nats per token."""

@@ -68,7 +68,7 @@ async def _read(
             elif isinstance(event, ev.Heard):
                 beat = request.heartbeat
                 idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf
-                engine.health.on_heartbeat(event, idle_s)
+                engine.health.on_heartbeat(event, idle_s, is_paused=beat.paused)
     except Exception as error:
         stream.close(error)
     else:

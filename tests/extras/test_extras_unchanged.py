@@ -17,6 +17,7 @@ from tests.extras.running import pythons
 from tests.extras.trainers import hf_trainer
 
 SCRIPT = str(Path(__file__).with_name("unchanged_script.py"))
+LEASES = {"data_mode": "leases", "data_length": 64, "data_lease_length": 8}
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 
 
@@ -65,18 +66,19 @@ def test_folders_leave_a_read_only_working_directory(given, expected, tmp_path, 
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("integration", "libraries"),
+    ("integration", "libraries", "data"),
     [
-        ("huggingface", ("transformers", "transformers")),
-        ("lightning", ("pytorch_lightning", "lightning.pytorch")),
+        ("huggingface", ("transformers", "transformers"), {}),
+        ("huggingface", ("transformers", "transformers"), LEASES),
+        ("lightning", ("pytorch_lightning", "lightning.pytorch"), {}),
     ],
 )
 def test_a_process_and_an_island_split_the_data_and_end_with_one_model(
-    integration, libraries, serve, tmp_path, monkeypatch
+    integration, libraries, data, *, serve, tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     alone, sharded = libraries
-    run = serve(num_learners=2, quorum=2, total_global_steps=6)
+    run = serve(num_learners=2, quorum=2, total_global_steps=6, **data)
 
     def learner(name: str, *words: str) -> list[str]:
         flags = [f"--address={run.address}", f"--learner-id={name}", f"--integration={integration}"]
@@ -89,7 +91,7 @@ def test_a_process_and_an_island_split_the_data_and_end_with_one_model(
     assert a["second"] == b["second"] == "CONFIG_CONFLICT"
     for name, seen, num_ranks in (("a", a["seen"], 1), ("b", b["seen"] + b_other["seen"], 2)):
         row = run.row(name)
-        assert {x % 2 for x in seen} == {row.shard}
+        assert {x % 2 for x in seen} == ({0, 1} if data else {row.shard})
         tokens_of_a_rank = 2 * 4 if integration == "huggingface" else 2
         assert row.tokens_processed == row.local_step * num_ranks * tokens_of_a_rank
     for folder in ("output", "logs") if integration == "lightning" else ("output",):

@@ -165,10 +165,13 @@ def test_the_ranks_split_leased_samples(job, monkeypatch):
         return synchronizer_pb2.LeaseDataResponse(**granted)
 
     monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
-    with joined(job, "ddp", data_mode="leases") as server:
+    with joined(job, "ddp", data_mode="leases", data_length=1000) as server:
         assert job.run(cases.leased) == [[0], [1, 2], [3, 4, 5], [6, 7, 8, 9]]
         server.wait(lambda: server.service.steps, PATIENCE_S)
         assert server.service.steps[0].data_position == 10
+        assert job.run(cases.accumulate_prefetched) == [True] * 4
+        server.wait(lambda: len(server.service.steps) == 2, PATIENCE_S)
+        assert server.service.steps[1].data_position == 30
 
 
 def test_an_island_that_ignores_epochs_leases_ahead_into_later_ones(job, monkeypatch):

@@ -214,3 +214,17 @@ def test_only_a_script_that_ends_by_itself_ends_early(end, is_early, request):
                 raise SystemExit(end)
         reasons = [x.reason for x in fleet.wait(fleet.status()).warnings]
     assert ("ENDED_EARLY" in reasons) == is_early
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("length", "expected"), [(60, [("SHARDS_UNEVEN", True)]), (120, [])])
+async def test_a_shard_that_is_too_small_for_its_batch_is_reported(length, expected):
+    async with serving(settings=settings()) as fleet, Loop(fleet, "a") as a, Loop(fleet, "b") as b:
+        large = a.learner.batches(torch.utils.data.DataLoader(range(length), 2))
+        small = b.learner.batches(torch.utils.data.DataLoader(range(60), 1))
+        for num_steps in (45, 16):
+            for _ in zip(range(num_steps), large, small, strict=False):
+                await a.step()
+                await b.step()
+            await train(a, b, to=fleet.engine.core.state.committed + 3)
+        assert warnings_of(fleet) == expected

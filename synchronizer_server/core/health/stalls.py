@@ -11,6 +11,10 @@ _LONGEST_PAUSES: Final = 2.0
 _START_FACTOR: Final = 15.0
 """The first steps may compile the model and fill the data loader, so they get more time."""
 
+_MANY_SYNCS: Final = 10
+_STALL_LIMITS: Final = 2.0
+"""A learner that hangs is found to be stalled first, although its own measure of a pause lags."""
+
 
 @dataclass(slots=True)
 class _Progress:
@@ -18,6 +22,8 @@ class _Progress:
     longest_pause_s: float = 0.0
     has_stepped: bool = False
     is_stalled: bool = False
+    excused_at: float = -math.inf
+    is_overdue: bool = False
 
 
 class StallDetector:
@@ -40,7 +46,9 @@ class StallDetector:
         progress = self._learners.setdefault(learner_id, _Progress(now))
         if progress.has_stepped:
             progress.longest_pause_s = max(progress.longest_pause_s, now - progress.stepped_at)
-        progress.stepped_at, progress.has_stepped, progress.is_stalled = now, True, False
+        progress.stepped_at = now
+        progress.has_stepped = True
+        progress.is_stalled = progress.is_overdue = False
 
     def on_heartbeat(
         self, learner_id: str, step_s: float | None, now: float, idle_s: float = math.inf
@@ -57,13 +65,29 @@ class StallDetector:
         progress = self._learners.setdefault(learner_id, _Progress(now))
         if progress.is_stalled or not self._stall_after_s:
             return False
-        if step_s is None:
-            limit_s = _START_FACTOR * self._stall_after_s
-        else:
-            usual_s = max(_USUAL_STEPS * step_s, _LONGEST_PAUSES * progress.longest_pause_s)
-            limit_s = max(usual_s, self._stall_after_s)
+        limit_s = self._limit_s(progress, step_s)
         progress.is_stalled = min(now - progress.stepped_at, idle_s) >= limit_s
         return progress.is_stalled
+
+    def excuse(self, learner_id: str, now: float) -> None:
+        """Records that a learner's pause has been intended until now."""
+        self._learners.setdefault(learner_id, _Progress(now)).excused_at = now
+
+    def judge_busy_pause(
+        self, learner_id: str, step_s: float | None, now: float, sync_interval: int
+    ) -> float | None:
+        """Returns a pause's length, once, if it is no stall but has lasted for many syncs.
+
+        Such a learner runs forward passes. It may evaluate, or its loop may skip every step. Syncs
+        are counted in its own steps, because no round is published while the quorum needs it.
+        """
+        progress = self._learners.setdefault(learner_id, _Progress(now))
+        if progress.is_stalled or progress.is_overdue or not self._stall_after_s:
+            return None
+        stall_s = self._limit_s(progress, step_s)
+        limit_s = max(_MANY_SYNCS * sync_interval * (step_s or 0.0), _STALL_LIMITS * stall_s)
+        progress.is_overdue = now - max(progress.stepped_at, progress.excused_at) >= limit_s
+        return now - progress.stepped_at if progress.is_overdue else None
 
     def stalled_s(self, learner_id: str, now: float) -> float:
         """The time since a stalled learner's last step; 0 for any other learner."""
@@ -73,3 +97,9 @@ class StallDetector:
     def forget(self, learner_id: str) -> None:
         """Drops a learner whose report stream has ended."""
         self._learners.pop(learner_id, None)
+
+    def _limit_s(self, progress: _Progress, step_s: float | None) -> float:
+        if step_s is None:
+            return _START_FACTOR * self._stall_after_s
+        usual_s = max(_USUAL_STEPS * step_s, _LONGEST_PAUSES * progress.longest_pause_s)
+        return max(usual_s, self._stall_after_s)

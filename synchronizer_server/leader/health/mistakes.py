@@ -14,6 +14,7 @@ from decoupled_diloco.values.endings import (
 from decoupled_diloco.values.openings import Opening
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core.health.batches import BatchJudge
+from synchronizer_server.core.health.epochs import EpochJudge, ShardUse
 from synchronizer_server.core.health.rates import RateJudge
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
@@ -26,7 +27,7 @@ _START_SYNCS: Final = 10
 
 
 class MistakeMonitor:
-    """Turns equal batches, differing learning rates and a premature end into warnings.
+    """Turns equal batches, uneven shards, differing rates and an early end into warnings.
 
     Args:
         state: the core's state, which is only read.
@@ -37,6 +38,8 @@ class MistakeMonitor:
         self._state = state
         self._warnings = warnings
         self._batches = BatchJudge(state.settings.sync_interval)
+        self._epochs = EpochJudge(state.settings.sync_interval)
+        self._are_shards_uneven = False
         self._rates = RateJudge()
         self._openings: dict[str, Opening | None] = {}
         """The newest opening of each connected learner that sends signals."""
@@ -48,6 +51,8 @@ class MistakeMonitor:
         name = learner.learner_id
         if signals.HasField("learning_rate") and 0 <= signals.learning_rate < math.inf:
             self._judge_rate(learner, signals.learning_rate)
+        if signals.HasField("epochs") and 0 <= signals.epochs < math.inf:
+            self._epochs.observe(learner.shard, learner.local_step, ShardUse(signals.epochs, name))
         opening = _opening_from(signals.opening)
         if opening is not None and opening != self._openings.get(name):
             self._judge_batches(learner, opening, _opening_from(signals.first_opening))
@@ -89,6 +94,25 @@ class MistakeMonitor:
                 f"{state.settings.total_tokens:,}, because rounds stood still near its end or it "
                 "had too few of them. The learning rate may not have decayed; restore an earlier "
                 "snapshot, or resume with a higher total_tokens",
+            )
+        if state.settings.data_mode == "shards":
+            self._judge_shards()
+
+    def _judge_shards(self) -> None:
+        if self._are_shards_uneven:
+            if not self._epochs.has_unread_data():
+                self._are_shards_uneven = False
+                self._warnings.resolve(Reason.SHARDS_UNEVEN, _FLEET)
+        elif (pair := self._epochs.uneven_pair()) is not None:
+            ahead, behind = pair
+            self._are_shards_uneven = True
+            share = f"{100 * behind.epochs:.0f} %" if behind.epochs else "a part"
+            self._warnings.warn(
+                Reason.SHARDS_UNEVEN,
+                _FLEET,
+                f"{ahead.learner_id} has used up its data shard and repeats it, while "
+                f"{behind.learner_id} has read only {share} of its own. Use data_mode = leases, or "
+                "size each shard by its learner's tokens per second",
             )
 
     def _judge_rate(self, learner: Learner, rate: float) -> None:

@@ -69,6 +69,7 @@ class HealthMonitor:
             return
         self.stalls.on_step(name, self._state.now)
         self._warnings.resolve(Reason.STALLED, name)
+        self._warnings.resolve(Reason.NOT_STEPPING, name)
         if signals is not None:
             self._mistakes.on_step(learner, signals)
         if event.loss is not None:
@@ -76,11 +77,18 @@ class HealthMonitor:
         self._report_divergence(name)
         self.peers.on_step(learner)
 
-    def on_heartbeat(self, event: ev.Heard, idle_s: float) -> None:
+    def on_heartbeat(self, event: ev.Heard, idle_s: float, *, is_paused: bool) -> None:
         """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
-        learner, now = self._training_learner(event), self._state.now
-        if learner and self.stalls.on_heartbeat(event.learner_id, learner.step_s, now, idle_s):
+        if (learner := self._training_learner(event)) is None:
+            return
+        name, now = event.learner_id, self._state.now
+        sync_interval = self._state.settings.sync_interval
+        if is_paused:
+            self.stalls.excuse(name, now)
+        elif self.stalls.on_heartbeat(name, learner.step_s, now, idle_s):
             self._warn_of_stall(learner)
+        elif pause_s := self.stalls.judge_busy_pause(name, learner.step_s, now, sync_interval):
+            self._warn_of_busy_pause(name, pause_s)
 
     def on_warning(self, learner_id: str, reason: Reason, message: str) -> None:
         """Takes a warning that a learner sent."""
@@ -99,6 +107,7 @@ class HealthMonitor:
             self.peers.on_drained(name)
         if state.has_left:
             self._warnings.resolve(Reason.STALLED, name)
+            self._warnings.resolve(Reason.NOT_STEPPING, name)
             self._note_fault(f"{name} left")
         elif state in {LearnerState.DISCONNECTED, LearnerState.GONE}:
             self._note_fault(f"{name} was lost")
@@ -164,6 +173,16 @@ class HealthMonitor:
             f"{self.stalls.stalled_s(name, self._state.now):.0f} s. It hangs, or it skips every "
             "step, as after an overflow; its log says which. Restart it, or put an intended pause "
             "inside `with learner.paused():`",
+        )
+
+    def _warn_of_busy_pause(self, name: str, pause_s: float) -> None:
+        self._losses.pause(name)
+        self._warnings.warn(
+            Reason.NOT_STEPPING,
+            name,
+            f"it is working, but has not stepped for {pause_s:.0f} s, so it contributes nothing "
+            "and takes no updates. If its loop skips every step, as on a loss that is not finite, "
+            "restart it. Put a long evaluation inside `with learner.paused():`",
         )
 
     def _warn_of_spike(self, spike: Spike) -> None:

@@ -31,6 +31,7 @@ from learner_client import DilocoError, Island, Learner, OptimizerState, RunSett
 from learner_client.checkpoint.transfer import IncomingTensors, OutgoingTensors
 from learner_client.core.progress import ProgressMeter
 from learner_client.data.position import DataPosition
+from learner_client.integrations.loading import FleetBatchSampler
 from learner_client.island import transfers
 from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
@@ -197,6 +198,21 @@ def leased() -> list:
     return [index for _, index in samples]
 
 
+def accumulate_prefetched() -> bool:
+    """Takes a step of two batches, and is drained within the next."""
+    island = now.island
+    sampler = FleetBatchSampler(island, 1000, dist.get_rank() + 1)
+    loader = torch.utils.data.DataLoader(
+        range(1000), batch_sampler=sampler, num_workers=1, multiprocessing_context="fork"
+    )
+    for number, _ in enumerate(island.batches(loader)):
+        if number == 1:
+            island.step(num_tokens=1)
+        elif number == 2 and not island.rank:
+            island._root.drain()
+    return island.draining
+
+
 def train_ignoring_epochs(num_samples: int) -> None:
     now.island.data.ignores_epochs = True
     now.island.data.batch(num_samples)
@@ -239,6 +255,7 @@ def mistake(which: str) -> list:
     return refusal(use)
 
 
+@mock.patch.dict(os.environ)
 def fork_workers() -> list:
     os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
     island = Island(plain_model(), address="127.0.0.1:1", learner_id="island")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import threading
 from collections.abc import Iterator
+from unittest import mock
 
 import grpc.aio
 
@@ -13,7 +15,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
+from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
 
@@ -80,3 +82,19 @@ def served(security: Security = PLAINTEXT, **settings) -> Iterator[Served]:
         yield running
     finally:
         running.stop()
+
+
+@contextlib.contextmanager
+def served_with_leases(length: int) -> Iterator[Served]:
+    """Leases whole epochs of this many samples, and merges nothing."""
+    epochs = itertools.count()
+
+    async def lease(*_):
+        epoch = next(epochs)
+        return synchronizer_pb2.LeaseDataResponse(lease_id=epoch + 1, epoch=epoch, stop=length)
+
+    with (
+        mock.patch.object(ScriptedSynchronizer, "LeaseData", lease),
+        served(num_learners=3, data_mode="leases", data_length=length) as running,
+    ):
+        yield running

@@ -51,3 +51,31 @@ def test_time_without_a_connection_is_no_pause():
     detector.on_step("a", 0.0)
     detector.forget("a")
     assert stalls_at(detector, 0.1, since=500) == [560]
+
+
+@pytest.mark.parametrize(
+    ("after_s", "step_s", "paused_until", "expected"),
+    [
+        (60.0, 1.0, 0, [240]),
+        (60.0, 0.1, 0, [120]),
+        (60.0, None, 0, [1800]),
+        (60.0, 1.0, 500, [740]),
+        (0.0, 1.0, 0, []),
+    ],
+)
+def test_forward_passes_without_a_step_are_reported_once_after_ten_syncs(
+    after_s, step_s, paused_until, expected
+):
+    detector = StallDetector(after_s)
+    detector.on_step("a", 0.0)
+    detector.excuse("a", paused_until)
+    pauses = (detector.judge_busy_pause("a", step_s, t, 24) for t in range(2000))
+    assert list(filter(None, pauses)) == expected
+    assert detector.stalled_s("a", 2000.0) == 0.0
+
+
+def test_regular_evaluation_is_reported_only_the_first_time():
+    detector = StallDetector(60.0)
+    for began, expected in ((0.0, 900.0), (901.0, None)):
+        detector.on_step("a", began)
+        assert detector.judge_busy_pause("a", 1.0, began + 900, 24) == expected

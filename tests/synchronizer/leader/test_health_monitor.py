@@ -249,6 +249,18 @@ async def test_learner_with_only_heartbeats_is_stalled_until_it_steps():
         assert 'diloco_stalled{learner="a"} 0.0' in metrics_of(fleet)
 
 
+async def test_learner_with_only_forward_passes_is_named_and_not_stalled():
+    async with serving(settings=make_settings(num_learners=1, stall_after_s=0.001)) as fleet:
+        (a,) = await fleet.seeded("a")
+        async with asyncio.timeout(PATIENCE_S):
+            while not await warnings_of(fleet):
+                await a.send_report(heartbeat=pb.Heartbeat(idle_seconds=0.0))
+        assert await warnings_of(fleet) == [("NOT_STEPPING", "a", False)]
+        assert taking_part(fleet) == ["a"]
+        await report_losses(fleet, {a: 2.4}, 1)
+        assert await warnings_of(fleet) == [("NOT_STEPPING", "a", True)]
+
+
 async def test_warnings_are_bounded_in_length_number_and_journal():
     kinds = []
     async with serving(on_event=lambda kind, _: kinds.append(kind)) as fleet:

@@ -1,0 +1,61 @@
+"""Tells which leased samples still wait in the workers of a ``DataLoader``.
+
+A loader with workers asks its sampler for several batches before the loop gets the first. PyTorch
+does not tell the sampler so, and the script may never show its loader to the learner. The loader's
+iterator is therefore found on the stack of the call that takes the samples. torchdata's
+``StatefulDataLoader`` has the same private members as PyTorch's.
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections import Counter
+from collections.abc import Container
+from typing import Any
+
+
+class Prefetch:
+    """The samples that one pass of a loader has taken last, with no other taker in between.
+
+    Args:
+        iterator: a result of `calling_iterator`. It is not kept alive, and neither are its workers.
+    """
+
+    def __init__(self, iterator: Any) -> None:  # noqa: ANN401 - a private class
+        self._iterator = weakref.ref(iterator)
+        self._sampler = iterator._index_sampler
+        self._undelivered: Container[int] = iterator._task_info
+        self._sizes: Counter[int] = Counter()
+
+    def is_of(self, iterator: object) -> bool:
+        """Whether an iterator is in this pass. With persistent workers, one serves all passes."""
+        return getattr(iterator, "_task_info", None) is self._undelivered
+
+    def is_abandoned_for(self, iterator: object) -> bool:
+        """Whether the loop will get no more of this pass, now that another taker has come."""
+        is_restarted = getattr(iterator, "_index_sampler", None) is self._sampler
+        return is_restarted or self._iterator() in (None, iterator)
+
+    def add(self, num_samples: int) -> None:
+        """Adds samples to the batch that the iterator is about to send to a worker."""
+        iterator: Any = self._iterator()
+        self._sizes[iterator._send_idx] += num_samples
+
+    def count_waiting(self) -> int:
+        """Returns the number of samples from the first batch on that the loop has not received."""
+        for number in list(self._sizes):
+            if number in self._undelivered:
+                break
+            del self._sizes[number]
+        return self._sizes.total()
+
+
+def calling_iterator() -> object | None:
+    """Returns the iterator of the loader for whose workers the caller takes samples, if any."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "_try_put_index":
+        frame = frame.f_back
+    iterator = None if frame is None else frame.f_locals.get("self")
+    members = "_index_sampler", "_task_info", "_send_idx"
+    return iterator if all(hasattr(iterator, x) for x in members) else None
