@@ -44,7 +44,6 @@ MAIN, OTHER = "main", "other"
 ONE_JOB: Final = "one AdamW job"
 _INNER: Final[dict[str, dict[str, Any]]] = {
     "isoloco": {"learning_rate": 0.007, "beta1": 0.8},
-    "nesterov": {"learning_rate": 0.01, "beta1": 0.9},
     ONE_JOB: {"learning_rate": 0.01, "beta1": 0.9},
 }
 _RUN: Final = RunSettings(num_fragments=20)  # The model has no more tensors.
@@ -178,15 +177,16 @@ def perform(run: SiteRun, folders: Mapping[str, Path]) -> Losses:
 def comparisons() -> dict[str, list[tuple[str, SiteRun, SiteRun]]]:
     """Returns the lines of each table: a name, a run, and the run that it is compared with."""
     job = SiteRun((Site(LARGE.batch + FOREIGN.batch),), ONE_JOB)
-    added, different = [], [("both texts in one batch", job, job)]
-    for outer in ("isoloco", "nesterov"):
-        alone = SiteRun((LARGE,), outer, steps=2400)
-        added.append(("none", alone, alone))
-        added.append(("a third of the speed", replace(alone, sites=(LARGE, SLOW)), alone))
-        for weighting in ("paper", "tokens"):
-            name = f"a third of the batch, `weighting = {weighting}`"
-            added.append((name, replace(alone, sites=(LARGE, SMALL), weighting=weighting), alone))
-            different.append((name, SiteRun((LARGE, FOREIGN), outer, weighting), job))
+    alone = SiteRun((LARGE,), "isoloco", steps=2400)
+    different = [("both texts in one batch", job, job)]
+    added = [
+        ("none", alone, alone),
+        ("a third of the speed", replace(alone, sites=(LARGE, SLOW)), alone),
+    ]
+    for weighting in ("paper", "tokens"):
+        name = f"a third of the batch, `weighting = {weighting}`"
+        added.append((name, replace(alone, sites=(LARGE, SMALL), weighting=weighting), alone))
+        different.append((name, SiteRun((LARGE, FOREIGN), "isoloco", weighting), job))
     return {
         "The same text, 100 syncs, against the large site alone": added,
         "Another text in the second site, 50 syncs, against one job on the mixture": different,
