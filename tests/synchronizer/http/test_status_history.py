@@ -183,7 +183,7 @@ def test_a_malformed_event_is_logged_and_skipped(caplog: pytest.LogCaptureFixtur
 
 
 def test_every_kind_of_event_is_known() -> None:
-    """Every journal event has a text, except rounds, which the curve shows."""
+    """Every journal event has a text, except rounds and accounts, which curve and table show."""
     root = Path(history_module.__file__).parents[1]
     sources = "\n".join(path.read_text() for path in root.rglob("*.py"))
     calls = re.findall(r"journal\.write\(\s*([^,)]+)", sources)
@@ -194,5 +194,5 @@ def test_every_kind_of_event_is_known() -> None:
         def __missing__(self, key: str) -> object:
             return {"left_out": {}, "seconds": 1.0}.get(key, key)
 
-    for kind in kinds - {"round"} | {"complete", "drained"}:
+    for kind in kinds - {"round", "account"} | {"complete", "drained"}:
         assert sentence(kind, Any()) is not None, kind

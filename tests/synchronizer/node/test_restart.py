@@ -283,7 +283,7 @@ async def test_a_record_holds_what_happened_in_its_round(tmp_path: Path) -> None
     assert record.num_tokens_merged == 128
     lines = [json.loads(line) for line in journal.read_text().splitlines()]
     kinds = [x["kind"] for x in lines if x["kind"] not in {"learner", "wait"}]
-    assert kinds == ["start", "seeded", "round", "round", "drained"]
+    assert kinds == ["start", "seeded", "round", "round", "account", "drained"]
     rounds = [x for x in lines if x["kind"] == "round"]
     assert [(x["global_step"], x["contributors"]) for x in rounds] == [(1, ["a"]), (2, ["b"])]
     assert all("time" in x for x in lines)
