@@ -29,7 +29,13 @@ PATHS = str(ROOT)
         (["--data", "empty.txt"], "DATA_EMPTY", ["empty.txt"]),
         (["--data", "empty"], "DATA_EMPTY", ["empty"]),
         (["--data", "binary.txt"], "DATA_BINARY", ["binary.txt", "NUL"]),
-        (["--learning-rate", "nan"], "CONFIG_INVALID", ["learning_rate"]),
+        # A forked command has torch already, so only this case shows that it is not imported.
+        pytest.param(
+            ["--learning-rate", "nan"],
+            "CONFIG_INVALID",
+            ["learning_rate"],
+            marks=pytest.mark.fresh_processes,
+        ),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
