@@ -176,17 +176,17 @@ def main(
         tempfile.TemporaryDirectory(prefix="quality-") as scratch,
         ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool,
     ):
+        folder.mkdir(parents=True, exist_ok=True)
         try:
             corpora = write_corpora(Path(scratch), data)
+            if name == "sites":
+                tables = measure_sites(corpora[DENSE], Path(scratch), pool)
+                (folder / "sites.md").write_text(tables, encoding="utf-8")
+                print(f"\n{tables}")
+                return
             ledger = Ledger(folder / "runs.jsonl", {k: v.info.hash for k, v in corpora.items()})
         except ValueError as error:
             raise click.ClickException(str(error)) from error
-        folder.mkdir(parents=True, exist_ok=True)
-        if name == "sites":
-            tables = measure_sites(corpora[DENSE], Path(scratch), pool)
-            (folder / "sites.md").write_text(tables, encoding="utf-8")
-            print(f"\n{tables}")
-            return
         slowness = slowness_here(corpora[DENSE])
         _say_left(form, ledger.results, slowness)
         for run, result in work(
