@@ -44,6 +44,8 @@ __all__ = [
 
 _SUFFIX: Final = ".jsonl"
 _TAIL_BYTES: Final = 4096
+_SYNCHRONIZER_TAIL_BYTES: Final = 1 << 18
+"""Holds the last round and the accounts after it, whose lines grow with the number of learners."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,7 +169,9 @@ def tokens_at_completion(folder: Path) -> int:
 
 def _synchronizer_tails(folder: Path) -> RunMetrics:
     names = filter(is_synchronizer, _processes(folder))
-    return parse_metrics({name: _tail(folder / f"{name}{_SUFFIX}") for name in names})
+    return parse_metrics(
+        {name: _tail(folder / f"{name}{_SUFFIX}", _SYNCHRONIZER_TAIL_BYTES) for name in names}
+    )
 
 
 def last_outcome(folder: Path) -> str | None:
@@ -184,11 +188,11 @@ def _processes(folder: Path) -> set[str]:
     return {name.removesuffix(_SUFFIX) for name in names if name.endswith(_SUFFIX)}
 
 
-def _tail(path: Path) -> str:
+def _tail(path: Path, num_bytes: int = _TAIL_BYTES) -> str:
     """The last whole lines of a journal; empty where it cannot be read."""
     end = end_of(path)
-    text = read_range(path, end - _TAIL_BYTES, end).decode("utf-8", errors="replace")
-    return text.partition("\n")[2] if end > _TAIL_BYTES else text
+    text = read_range(path, end - num_bytes, end).decode("utf-8", errors="replace")
+    return text.partition("\n")[2] if end > num_bytes else text
 
 
 def _newest(lines: Iterable[Line], count: int, summary: Summary) -> list[Line]:

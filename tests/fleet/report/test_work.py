@@ -1,5 +1,8 @@
 """The report shows the newest account of the highest term."""
 
+import json
+
+from diloco_fleet.report.records import last_round
 from diloco_fleet.report.text import markdown
 from diloco_fleet.report.work import WorkShares
 from tests.fleet.report.test_warnings import report_of
@@ -15,6 +18,17 @@ def test_report_gives_the_fates_of_the_fleets_work_and_of_each_learners():
     report = report_of(synchronizer=[older[0], newest, account(2, a="damaged"), older[1]])
     assert report.work == WorkShares(tokens=58, merged=0.65, overwritten=0.1, discarded=0.25)
     assert "| b | 28 | 40.0% | 10.0% | 50.0% |" in markdown(report)
+
+
+def test_last_round_is_found_before_the_accounts_of_a_large_fleet(tmp_path):
+    numbers = dict.fromkeys(
+        ("time", "global_step", "fragment", "tokens", "bytes_up", "bytes_down"), 7
+    )
+    round_ = {"kind": "round", "contributors": [], "live": [], **numbers}
+    large = account(1, **{f"learner-{i}": [10**12] * 4 for i in range(1000)})
+    text = "".join(f"{json.dumps(x)}\n" for x in (round_, large, large))
+    (tmp_path / "synchronizer.jsonl").write_text(text)
+    assert last_round(tmp_path).global_step == 7
 
 
 def test_journal_of_an_earlier_release_has_no_account():
