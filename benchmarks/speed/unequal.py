@@ -50,15 +50,17 @@ def slow_link(step_s: float, quorum: int, num_syncs: int) -> list[Result]:
         fleet.run_to(1)
         fleet.link.limit(PUSH_BYTES / (PUSH_STEPS * step_s))
         marks = fleet.finish()
-        warnings = [x for x in fleet.journal("warning") if Reason.WORK_DISCARDED in x.values()]
+        warnings = fleet.journal("warning")
+    warned = {x["subject"] for x in warnings if x["reason"] == Reason.WORK_DISCARDED}
     # The far site's own global step lags, but it takes its steps in time with the near one.
-    near, far = fleet.sites[0], fleet.sites[-1]
-    first, last = (len(near.samples_between(0, x)) for x in (2, num_syncs - 1))
+    first, last = (len(fleet.sites[0].samples_between(0, x)) for x in (2, num_syncs - 1))
+    *near, far = (100 * marks[:, x.samples[first:last]].float().mean().item() for x in fleet.sites)
     name = f"A push of one learner in five takes {PUSH_STEPS} steps, K = {quorum}"
     return [
-        Result(name, _MERGED, 100 * marks[:, far.samples[first:last]].float().mean().item()),
+        Result(name, _MERGED, far),
+        Result(name, "the same for the worst of the others, %", min(near)),
         Result(name, "steps per sync, over H", (last - first) / (length - 3 * FRAGMENTS)),
-        Result(name, "warnings `WORK_DISCARDED`", len(warnings)),
+        Result(name, "learners that `WORK_DISCARDED` names", len(warned)),
     ]
 
 
@@ -86,15 +88,16 @@ def congested_leases(step_s: float) -> list[Result]:
         fleet.run_to(4)
         fleet.link.heal()
         is_in_model = fleet.finish().any(dim=0)
-        ranges = [x for line in fleet.journal("round") for x in line["data"]["ranges"]]
-    merged = {sample for _, start, stop in ranges for sample in range(start, stop)}
+        rounds = [line["data"] for line in fleet.journal("round")]
+    merged = {
+        sample for x in rounds for _, start, stop in x["ranges"] for sample in range(start, stop)
+    }
     listed = sorted(merged.intersection(fleet.sites[-1].samples))
-    trained = [sample for site in fleet.sites for sample in site.samples]
     name = "One of two sites is congested, with data leases"
     return [
         Result(name, "its samples listed as merged", len(listed)),
         Result(name, "of these, in no fragment", int((~is_in_model[listed]).sum())),
-        Result(name, "samples trained again", len(trained) - len(set(trained))),
+        Result(name, "samples returned to be leased again", rounds[-1]["returned"]),
     ]
 
 
