@@ -153,10 +153,9 @@ def compute_report(
     outcome: str = "unknown",
     sample: str = "",
 ) -> Report:
-    """Computes every figure. Depends on the arguments alone.
+    """Computes every figure from the parsed journals, for a planned fleet of ``num_learners``.
 
-    ``metrics`` holds the parsed journals, and ``num_learners`` is the planned number, M. The other
-    arguments become the fields of `Report` that have their names.
+    The other arguments become the fields of `Report` that have their names.
     """
     stepping = measure_stepping(metrics, num_learners)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))

@@ -332,13 +332,10 @@ class JoinHandler:
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
-        settings = engine.deps.settings.resolved(layout.strategy)
-        engine.deps.settings = settings
+        engine.handle(ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=layout.strategy))
+        settings = engine.deps.settings = engine.core.state.settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
         engine.fragments.begin(description, layout)
-        engine.handle(
-            ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=settings.strategy)
-        )
         logger.info(
             "layout: %d parameters in %d fragments, strategy %s",
             layout.num_parameters,
