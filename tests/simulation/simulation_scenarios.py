@@ -205,7 +205,7 @@ def a_delayed_write_names_a_standby_that_has_died_since(seed):
 
 def a_learner_is_replaced_during_its_push(seed):
     """The payload arrives in time, but from an incarnation that is fenced by then."""
-    with directed_fleet(seed, num_learners=2, push_floor_s=2.0) as fleet:
+    with directed_fleet(seed, num_learners=2, quorum=2, push_floor_s=2.0) as fleet:
         fleet.until_healthy()
         learner = fleet.learners[0]
         successor = SimulatedLearner(
