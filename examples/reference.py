@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 OVERLAP = 2  # The paper's tau: the inner steps that a round may take.
 GAMMA = 0.9  # The share of a round's spare time that it waits for more learners.
-EMBEDDINGS = 0  # The number of their fragment.
+EMBEDDINGS = 0  # The index of their fragment.
 
 
 def split(model: nn.Module, num_fragments: int) -> list[list[Tensor]]:

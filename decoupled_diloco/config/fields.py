@@ -213,10 +213,13 @@ def _settings_of(cls: type) -> tuple[Setting, ...]:
 def check_limits(settings: object) -> None:
     """Raises UsageError (CONFIG_INVALID) for a value outside of its declared choices or bounds."""
     for declared in settings_of(type(settings)):
-        if not declared.allows(value := getattr(settings, name := declared.name)):
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"{name} is {value!r}; {declared.limits}", setting=name
-            )
+        value = getattr(settings, name := declared.name)
+        try:
+            remedy = "" if declared.allows(value) else declared.limits
+        except TypeError:
+            remedy = f"in Python, give a number that is {declared.limits}"
+        if remedy:
+            raise UsageError(Reason.CONFIG_INVALID, f"{name} is {value!r}; {remedy}", setting=name)
 
 
 def newer_defaults(cls: type) -> dict[str, object]:

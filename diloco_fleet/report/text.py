@@ -52,10 +52,11 @@ _DEFINITIONS: Final = f"""\
   steps made while a fragment was in flight, so it is far below **tokens** when steps are very fast.
 - **work**: the leader's account of each step in each fragment. A step is merged, overwritten in the
   ordinary delay between a push and its update, or discarded by a longer delay, a missed round or a
-  crash. Steps after a fragment's last round are left out.
-- **data** (where it is leased): a sample is merged once it is in the model; open samples were on
-  lease, or waited for a new holder, when the run ended. Samples are given back and trained again if
-  their learner died or left, or if its work on them was discarded.
+  crash. Steps after a fragment's last round are left out, so in a short run its merged share is
+  above **tokens merged** over **tokens**. It counts no token after the run's last round.
+- **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
+  further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
+  are given back and trained again if their learner died or left, or if its work was discarded.
 - **restarts**: processes that the supervisor started again.
 
 Every figure covers the whole run. In a long run, all but the newest lines of each journal are

@@ -288,7 +288,7 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
         f"since the term began {duration(status.uptime_seconds)} ago: "
         f"{', '.join(_totals(status.totals))}",
         "up, down, merged: in this term   merged: contributions (-N pushes not merged)   behind: "
-        "fragments with an update not yet applied",
+        "fragments with an update not yet applied   in model: the merged share of its work",
         f"quorum {status.quorum}   grace {pace.grace_seconds:.3f} s   inner step "
         f"{pace.step_seconds:.3f} s",
     ]

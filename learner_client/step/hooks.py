@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, SupportsFloat
 
 import torch
 from torch import nn
@@ -147,10 +147,11 @@ class GlobalSchedule:
                     f"{type(each).__name__} cannot follow the global step; give a scheduler that "
                     "counts its steps and needs no metric, and those of a chain as a list",
                 )
-        if num_steps is not None and not (self._schedulers and 1 <= num_steps < math.inf):
+        is_count = isinstance(num_steps, SupportsFloat) and 1 <= float(num_steps) < math.inf
+        if num_steps is not None and not (self._schedulers and is_count):
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"scheduler_steps is {num_steps}; give at least 1, together with a scheduler",
+                f"scheduler_steps is {num_steps!r}; give a number of at least 1, and a scheduler",
             )
         self._num_steps = num_steps
 

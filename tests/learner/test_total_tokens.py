@@ -65,6 +65,13 @@ def test_a_schedule_without_steps_is_refused():
         rates_of(linear, scheduler_steps=0)
 
 
+def test_a_length_given_as_text_in_python_is_one_clear_error():
+    with pytest.raises(UsageError, match="scheduler_steps is '100'; give a number"):
+        rates_of(linear, scheduler_steps="100")
+    with pytest.raises(UsageError, match="total_tokens is '20B'; in Python, give a number"):
+        make_settings(total_tokens="20B")
+
+
 @pytest.mark.parametrize(("limit", "num_steps"), [(10**6, 150), (60, 60)])
 def test_a_trainer_keeps_its_warm_up_and_decays_to_the_end(caplog, limit, num_steps):
     """The fleet loses half of its throughput in the middle of the run."""

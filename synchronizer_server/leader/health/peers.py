@@ -177,7 +177,8 @@ class PeerMonitor:
             self._warnings.warn(
                 Reason.LEARNER_DIFFERS,
                 name,
-                f"{difference}. That is expected if its data differs on purpose. Otherwise compare "
+                f"{difference}. That is expected if its data differs on purpose, or if speeds "
+                "differ while the loss falls steeply. Otherwise compare "
                 "its labels, tokenizer and code with its peers', check its hardware, and drain it",
             )
 
