@@ -91,6 +91,32 @@ def test_a_script_is_healthy_keeps_its_state_and_is_exported(tmp_path, command, 
     assert {name: tensor.shape for name, tensor in model.items()} == shapes
 
 
+@pytest.mark.parametrize(
+    ("command", "num_tokens"),
+    [(COMMAND, 32_000), (TORCHRUN, 6_000)],
+    ids=["readme_script", "fsdp2"],
+)
+def test_a_script_trains_the_tokens_that_compose_asks_for(tmp_path, command, num_tokens):
+    image, base = (f"decoupled-diloco/{x}:{os.environ['IMAGE_TAG']}" for x in ("train", "learner"))
+    build_readme_image(image, base)
+    fleet = ComposeFleet(
+        LEARNER_IMAGE=image,
+        LEARNER_COMMAND=command,
+        PACE=0.1,
+        DILOCO_NUM_LEARNERS=2,
+        DILOCO_TOTAL_TOKENS=num_tokens,
+        DILOCO_WEIGHTING="tokens",
+    )
+    fleet.compose("--profile", "tools", "down", "--volumes", "--remove-orphans")
+    fleet.compose("up", "--detach", "--no-build", "--scale=learner=1")
+    wait_for_a_good_end(fleet)
+
+    fleet.compose("cp", "evaluator:/var/lib/diloco/run/metrics", str(tmp_path))
+    lines = [x for path in tmp_path.glob("metrics/learner-*.jsonl") for x in read_lines(path)]
+    trained = sum(x["num_tokens"] for x in lines if x["kind"] == "step")
+    assert num_tokens <= trained <= 1.05 * num_tokens
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("command", "num_ranks"),
