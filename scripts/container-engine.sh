@@ -3,12 +3,13 @@
 #
 #   container-engine.sh up [prometheus]   makes sure of all of it; what is there already is taken. With
 #                                         `prometheus`, of that image of observability.yaml, too
+#   container-engine.sh up clusters       the same, with Prometheus and the image of the chart's router
 #   container-engine.sh down              ends the dockerd that `up` started, and no other; images stay
 #
 # Where Docker is installed and a registry answers, `up` does next to nothing. Else, on Debian 12 as root,
 # it installs and starts Docker from Debian's packages, and where no registry can be reached, makes
 # stand-ins for the base images from Debian's packages under the same names: python:3.11-slim-bookworm,
-# redis:7-bookworm, prom/prometheus. From nothing that takes 2 to 6 minutes.
+# redis:7-bookworm, prom/prometheus, haproxy. From nothing that takes 2 to 6 minutes.
 #
 # Exit codes: 0 done, 69 no engine can be had here (the reason is the last line), 1 anything else.
 set -euo pipefail
@@ -18,6 +19,7 @@ PULL_TIMEOUT_S=90
 PYTHON_IMAGE=python:3.11-slim-bookworm
 REDIS_IMAGE=redis:7-bookworm
 PROMETHEUS_IMAGE=prom/prometheus:v3.5.0
+HAPROXY_IMAGE=haproxy:3.2
 BASE_IMAGE=decoupled-diloco/standin-base:bookworm
 export DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 # packages start no services
 
@@ -167,6 +169,12 @@ EXPOSE 9090
 ENTRYPOINT ["/bin/prometheus"]
 CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
 EOF
+    "$HAPROXY_IMAGE") cat <<EOF ;;
+FROM $BASE_IMAGE
+RUN apt-get update && apt-get install -y --no-install-recommends haproxy && rm -rf /var/lib/apt/lists/*
+STOPSIGNAL SIGUSR1
+USER haproxy
+EOF
     esac
 }
 
@@ -223,6 +231,10 @@ up) up ;;
     images+=("$PROMETHEUS_IMAGE")
     up
     ;;
+"up clusters")
+    images+=("$PROMETHEUS_IMAGE" "$HAPROXY_IMAGE")
+    up
+    ;;
 down) down ;;
-*) echo "usage: $0 up [prometheus] | down" >&2; exit 64 ;;
+*) echo "usage: $0 up [prometheus | clusters] | down" >&2; exit 64 ;;
 esac

@@ -59,7 +59,7 @@ docker info >/dev/null 2>&1 || answered=no
 trap remove EXIT
 trap 'exit 130' INT TERM
 if [[ ${K8S_BUILD:-1} != 0 || ! -f $state/images/index.json ]]; then
-    scripts/container-engine.sh up prometheus
+    scripts/container-engine.sh up clusters
     step "building images"
     "$PYTHON" -m tests.support.clusters.images
 fi

@@ -27,9 +27,10 @@ RELEASED = {
     for commit in RELEASES.values()
 }
 REDIS = "redis:7-bookworm"
+ROUTER = "haproxy:3.2"
 PROMETHEUS = "prom/prometheus:v3.5.0"
 ALL = (
-    *(LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS, REDIS, PROMETHEUS),
+    *(LEARNER, SYNCHRONIZER, TRAIN, NEXT_TRAIN, PAUSE, COREDNS, REDIS, ROUTER, PROMETHEUS),
     *(name for names in RELEASED.values() for name in names),
 )
 
