@@ -24,6 +24,7 @@ from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.endings import LOOP_ADVICE, RunProgress
 from decoupled_diloco.values.urls import Url, path_or_url
+from diloco_fleet.admin.snapshots import FinalSnapshot
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import refuse_on_resume
@@ -106,7 +107,8 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     "--total-global-steps",
     "total_global_steps",
     type=INTEGER,
-    help="length of the run, T; 0 runs until stopped [default: 800]",
+    help="length of the run, T; 0 runs until the scripts end or are stopped "
+    "[default: 800, or 0 with --integration]",
 )
 @click_options(RunSettings, include=("total_tokens",))
 @_grouped_options
@@ -314,6 +316,8 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         journal=journal,
         is_complete=lambda: is_complete(files, resolved.run.value),
         gives_up=lambda num_learners: _gives_up(resolved, poller, num_learners),
+        ends_with_commands=bool(fleet.integration) and not resolved.run.value.has_end,
+        after_training=FinalSnapshot(plan.address, journal.warn).poll,
     )
     with closing(journal), hold_run(files):
         outcome = _supervise(

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
-from typing import Final
 
 import click
 
 from decoupled_diloco.config.flags import SecondsRange
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.storage.snapshots import SnapshotName
-from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.urls import Url, path_or_url
-from diloco_fleet.admin.operator_client import (
-    CommandWait,
-    OperatorClient,
-    fleet_options,
-    open_operator,
-)
+from diloco_fleet.admin.operator_client import fleet_options, open_operator
+from diloco_fleet.admin.snapshots import describe_snapshot, wait_for_snapshot
 from diloco_fleet.local.restore import list_snapshots, snapshots_in
 from diloco_fleet.local.settings import stored_fleet
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
-
-_POLL_S: Final = 0.2
 
 
 @click.command()
@@ -37,9 +27,10 @@ _POLL_S: Final = 0.2
 def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object) -> None:
     """Take a consistent snapshot of a running fleet, or list a run's snapshots.
 
-    The snapshot is taken at the next committed round. Every learner saves a checkpoint without
-    stopping. `diloco run --resume --snapshot NAME` restores it. `diloco snapshot list` shows the
-    complete snapshots in a run directory, or in the folder of snapshots at PATH or URL.
+    The snapshot is taken at the next committed round, and every learner saves a checkpoint without
+    stopping. If the training is over, it holds the final model. `diloco run --resume --snapshot
+    NAME` restores it. `diloco snapshot list` shows the complete snapshots in a run directory, or in
+    the folder of snapshots at PATH or URL.
     """
     if len(what) == 2 and what[0] == "list":
         click.echo("\n".join(list_snapshots(snapshots_in(path_or_url(what[1])))))
@@ -64,49 +55,11 @@ def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object
         if not wait:
             click.echo(f"snapshot {name} has begun")
             return
-        click.echo(_outcome(name, _wait(client, name, timeout_s)))
+        click.echo(describe_snapshot(name, wait_for_snapshot(client, name, timeout_s, _show)))
 
 
 def _show(line: str) -> None:
     click.echo(line, err=True)
-
-
-def _wait(client: OperatorClient, name: str, timeout_s: float) -> admin_pb2.SnapshotStatus:
-    """Waits until a snapshot completes or fails; returns the latest snapshot's status."""
-    first = f"snapshot {name} has begun; waiting until it is complete"
-    waiting = CommandWait(client, timeout_s, _show, first, subject="snapshot ")
-    while True:
-        status = client.status()
-        snapshot = status.snapshot
-        if snapshot.last and SnapshotName.parse(snapshot.last) >= SnapshotName.parse(name):
-            return snapshot
-        if snapshot.pending != name:
-            raise DilocoError(
-                Reason.SNAPSHOT_FAILED,
-                f"snapshot {name} was abandoned: the synchronizer has changed; take another one",
-            )
-        waiting.report_progress(
-            f"snapshot {name} did not complete within {timeout_s:g} s; it continues in the "
-            "background, see `diloco status`",
-            status,
-        )
-        time.sleep(_POLL_S)
-
-
-def _outcome(name: str, snapshot: admin_pb2.SnapshotStatus) -> str:
-    """Describes the result of a snapshot.
-
-    Raises:
-        DilocoError: SNAPSHOT_FAILED.
-    """
-    if snapshot.last != name:
-        return f"snapshot {name} is over; the newest complete one is {snapshot.complete}"
-    if snapshot.failure:
-        raise DilocoError(Reason.SNAPSHOT_FAILED, f"snapshot {name} failed: {snapshot.failure}")
-    included = ", ".join(snapshot.participants) or "the synchronizer's state alone"
-    lines = [f"snapshot {name} is complete and includes {included}"]
-    lines += [f"left out: {k}: {v}" for k, v in sorted(snapshot.left_out.items())]
-    return "\n".join(lines)
 
 
 def _snapshots_of(files: RunFiles) -> Path | Url:

@@ -396,7 +396,9 @@ def resolve(
     fleet, warnings = _owners_as_shards(_load_fleet(sources))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
-    implied = {"run_id": default_run_id, "total_global_steps": TrainSettings().total_global_steps}
+    # An unchanged trainer states its own length.
+    num_steps = 0 if fleet.value.integration else TrainSettings().total_global_steps
+    implied = {"run_id": default_run_id, "total_global_steps": num_steps}
     replaced = _replaced_length(sources)
     implied |= dict.fromkeys(replaced, 0)
     run = _load("run", sources, implied, replaced)

@@ -60,6 +60,17 @@ class Stage:
                 process.stop(number)
 
 
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A stage that waits for work of the supervisor's own, which has its own timeout."""
+
+    is_over: Callable[[], bool]
+
+    def advance(self, _now: float, _late: Callable[[str], None]) -> bool:
+        """Returns whether the work is over."""
+        return self.is_over()
+
+
 def terminate_then_kill(drain_s: float) -> list[Step]:
     """Returns the steps that send SIGTERM and, after ``drain_s`` seconds, SIGKILL."""
     return [(signal.SIGTERM, drain_s), (signal.SIGKILL, KILL_WAIT_S)]

@@ -26,7 +26,7 @@ from decoupled_diloco.errors import (
 )
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.process import Process, ProcessSpec, RestartPolicy, State, describe_exit
-from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, terminate_then_kill
+from diloco_fleet.local.stages import KILL_WAIT_S, Stage, Step, Task, terminate_then_kill
 from diloco_fleet.run_files import FleetFile, RunFiles
 from learner_client.launcher.output import library_error_in
 
@@ -106,6 +106,9 @@ class Supervisor:
         pages: URL of each synchronizer's status page.
         gives_up: given the number of commands that still train after one has ended by itself,
             returns whether to end the run instead of waiting for them.
+        ends_with_commands: whether the run is complete once all commands have ended by themselves.
+        after_training: is polled until it returns True, before the synchronizers of a run stop
+            whose learners have all finished.
     """
 
     def __init__(
@@ -128,6 +131,8 @@ class Supervisor:
         clock: Callable[[], float] = time.monotonic,
         pages: Sequence[str] = (),
         gives_up: Callable[[int], bool] = lambda _: False,
+        ends_with_commands: bool = False,
+        after_training: Callable[[], bool] = lambda: True,
     ) -> None:
         self.phase = Phase.RUNNING
         self._files = files
@@ -148,10 +153,12 @@ class Supervisor:
         self._journal = journal
         self._is_complete = is_complete
         self._gives_up = gives_up
+        self._ends_with_commands = ends_with_commands
+        self._after_training = after_training
         self._leader = leader
         self._clock = clock
         self._started = time.time()
-        self._stages: list[Stage] = []
+        self._stages: list[Stage | Task] = []
         self._num_requests = 0
         self._culprit: Process | None = None
         self._killed = False
@@ -308,7 +315,7 @@ class Supervisor:
             elif all(learner.state is State.DRAINED for learner in self._learners):
                 self._asked = True
                 self._drain("an operator has drained every learner: draining the fleet")
-            elif self._reached_end():
+            elif self._ends_with_commands or self._reached_end():
                 self._finish()
             else:
                 self._ended_early = True
@@ -364,9 +371,11 @@ class Supervisor:
         exempt: Callable[[Process], bool] = lambda _: False,
     ) -> None:
         """Orders the shutdown: learners, evaluator, standbys, leader, then the others."""
+        is_trained = self._completed or (self._ended_early and all(x.ended for x in self._learners))
         self._stages = [
             Stage(lambda: self._learners, learners, exempt),
             Stage(lambda: self._evaluators, evaluator),
+            Task(lambda: not is_trained or bool(self._num_requests) or self._after_training()),
             Stage(self._followers, self._stop_steps()),
             Stage(lambda: self._synchronizers, self._stop_steps()),
             # Shards outlive the leader, which needs them to commit its rounds in flight.

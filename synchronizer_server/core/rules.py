@@ -34,3 +34,6 @@ class Rules:
 
     steps_span_rounds: bool = True
     """One step of a slower learner serves several rounds, and no longer stretches the pace."""
+
+    snapshots_at_rest: bool = True
+    """Once the training is over, a snapshot holds the last round instead of awaiting the next."""

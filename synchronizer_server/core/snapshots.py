@@ -8,15 +8,17 @@ synchronizer's state alone makes a valid snapshot: a learner that is left out re
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.effects import BeginSnapshot, EndSnapshot, KeepSnapshot
-from synchronizer_server.core.roster import LearnerState
+from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
 _LONGEST_FACTOR = 4.0
+_PRESENT = frozenset({LearnerState.EXPECTED, LearnerState.JOINED, LearnerState.LIVE})
 
 NO_DIRECTORY = "it has no checkpoint directory"
 """Why a learner that joined without a checkpoint directory is left out of snapshots."""
@@ -75,6 +77,9 @@ class Snapshots:
         self.pending: PendingSnapshot | None = None
         self.cut = 0
         self.wanted = False
+        self._has_tried = False
+        """Whether a snapshot has begun since the last round, and no operator has asked again."""
+        self._is_final_due = False
         self._longest_s: float | None = None
         self._next_due = self._due_after(state.committed)
 
@@ -84,13 +89,33 @@ class Snapshots:
         """Begins a snapshot at the round just published, if one is due or requested."""
         state, step = self._state, self._state.committed
         due = self._next_due is not None and step >= self._next_due
-        # A complete run needs no snapshot, because its learners leave and its store is durable.
-        if self.pending is not None or state.finished or not (due or self.wanted):
-            return
+        self._has_tried = False
+        self._is_final_due = state.finished and self._next_due is not None
+        # The learners of a complete run may take no further step, at which they would save.
+        if self.pending is None and not state.finished and (due or self.wanted):
+            self._begin(state.roster.live(), now)
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the training is over, because the run is complete or its learners have left."""
+        state = self._state
+        if not (state.rules.snapshots_at_rest and state.committed):
+            return False
+        states = {x.state for x in state.roster}
+        have_left = LearnerState.LEFT in states and not states & _PRESENT
+        return state.finished or (have_left and all(x.collecting for x in state.rounds))
+
+    def _begin_at_rest(self, now: float) -> None:
+        """Begins a snapshot of the last round. An automatic one awaits the learners' buffers."""
+        is_due = self.wanted or (self._is_final_due and not self._state.roster.live())
+        if is_due and self.pending is None and not self._has_tried and self.is_at_rest:
+            self._begin((), now)
+
+    def _begin(self, live: Sequence[Learner], now: float) -> None:
+        state, step = self._state, self._state.committed
         self._next_due = self._due_after(step)
-        self.wanted = False
+        self.wanted, self._has_tried = False, True
         self.cut = step
-        live = state.roster.live()
         awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
         self.pending = PendingSnapshot(
             global_step=step,
@@ -106,6 +131,7 @@ class Snapshots:
         match event:
             case ev.SnapshotWanted():
                 self.wanted = True
+                self._has_tried &= self.pending is not None
             case ev.SnapshotProgressed():
                 self._progressed(event, now)
             case ev.SnapshotRecorded():
@@ -117,6 +143,7 @@ class Snapshots:
 
     def advance(self, now: float) -> None:
         """Leaves out lost and late learners, and writes the manifest once none is awaited."""
+        self._begin_at_rest(now)
         pending = self.pending
         if pending is None or pending.keeping:
             return

@@ -479,7 +479,8 @@ class Engine:
         self.deps.journal.write(
             outcome, global_step=effect.global_step, num_tokens=self.core.state.length.num_tokens
         )
-        self.snapshots.close()
+        if not self.core.state.finished:
+            self.snapshots.close()
         self.roll_backs.ended()
         self.complete.set()
 

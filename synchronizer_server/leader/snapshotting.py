@@ -94,16 +94,18 @@ class SnapshotCoordinator:
     async def take(self, request_id: str) -> SnapshotName:
         """Begins a snapshot with the next round that is committed; returns its name.
 
-        A repeated request names the same snapshot.
+        Once the training is over, it holds the last round. A repeated request names the same one.
 
         Raises:
-            DilocoError: ``SNAPSHOT_FAILED`` if no further round will be committed.
+            DilocoError: ``SNAPSHOT_FAILED`` if the synchronizer is stopping.
         """
         future = self._requests.get(request_id)
         if future is None:
             state = self._deps.core.state
-            if state.finished or state.draining:
+            if state.draining:
                 raise _no_more()
+            if self._deps.core.snapshots.is_at_rest and self._has_snapshot_of(state.committed):
+                return self._name(state.committed)
             future = asyncio.get_running_loop().create_future()
             # Marks a failure as retrieved, in case the caller has disconnected.
             future.add_done_callback(lambda done: done.exception())
@@ -114,6 +116,11 @@ class SnapshotCoordinator:
                     oldest.set_exception(_too_many())
             self._handle(ev.SnapshotWanted())
         return await asyncio.shield(future)
+
+    def _has_snapshot_of(self, global_step: int) -> bool:
+        pending = self._deps.core.snapshots.pending
+        is_pending = pending is not None and pending.global_step == global_step
+        return is_pending or self.complete == self._name(global_step)
 
     def on_clock(self, learner_id: str, incarnation: Incarnation, clock: types_pb2.Clock) -> None:
         """Notifies the core if a learner's clock shows its checkpoint written or progressing."""
@@ -175,7 +182,7 @@ class SnapshotCoordinator:
         live = self._deps.core.state.roster.live()
         self._awaited = {x.learner_id: x.incarnation for x in live if x.records_parts}
         cut = committer.cut
-        assert cut is not None, "a round has just been published"
+        assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
         self._pinned = self._fragments.pin(cut)
         self._spawn(self._watch_pin(effect.global_step, self._pinned))
@@ -214,6 +221,8 @@ class SnapshotCoordinator:
             participants=effect.recorded,
             left_out=effect.left_out,
         )
+        # The final model must not displace a snapshot that has the learners' state.
+        keep = settings.keep_snapshots + manifest.is_final
         assert self._pinned is not None, "begun before it is kept"
         try:
             await asyncio.shield(self._pinned)
@@ -222,10 +231,10 @@ class SnapshotCoordinator:
         try:
             if self._deps.uploads is None:
                 await committer.snapshot_runner.submit(
-                    lambda: committer.store.keep_snapshot(manifest, settings.keep_snapshots)
+                    lambda: committer.store.keep_snapshot(manifest, keep)
                 )
             else:
-                await self._deps.uploads.upload(manifest, settings.keep_snapshots)
+                await self._deps.uploads.upload(manifest, keep)
                 await self._drop(manifest.name)
         except DilocoError as error:
             await self._fail(effect.global_step, error)

@@ -205,7 +205,10 @@ def restore_stores(
         ]
         highest_term = max(store.highest_term() for store in stores)
         location = snapshots or paths[0] / SNAPSHOTS
-        manifest, term = _plan(complete_snapshots(location), choice, highest_term)
+        manifests = complete_snapshots(location)
+        if choice == LATEST:
+            manifests = _going_back(manifests, SnapshotName(*StorePaths(paths[0], 0).newest()))
+        manifest, term = _plan(manifests, choice, highest_term)
         if manifest.run_id != run_id:
             raise UsageError(
                 Reason.RUN_MISMATCH,
@@ -224,6 +227,11 @@ def restore_stores(
             _restore(store, manifest, term, same)
     _snapshots_at(location).mark_unused(manifest.name)
     return result
+
+
+def _going_back(manifests: list[Manifest], newest: SnapshotName) -> list[Manifest]:
+    """Leaves out the snapshot of a store's final model, which would restore nothing earlier."""
+    return [x for x in manifests if not (x.is_final and x.name == newest)] or manifests
 
 
 def complete_snapshots(location: Path | Url) -> list[Manifest]:

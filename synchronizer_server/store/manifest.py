@@ -28,3 +28,8 @@ class Manifest:
     versions: tuple[str, ...]
     participants: Mapping[str, Incarnation]
     left_out: Mapping[str, str]
+
+    @property
+    def is_final(self) -> bool:
+        """Whether no learner was training at the cut, as at the end of a run."""
+        return not (self.participants or self.left_out)

@@ -42,6 +42,11 @@ def begin(s: Script, *names: str) -> int:
     return begun.global_step
 
 
+def leave(s: Script, *names: str) -> list[ef.Effect]:
+    events = (ev.LearnerLeft(learner_id=x, incarnation=s.lives[x], reason="done") for x in names)
+    return [effect for event in events for effect in s.feed(event)]
+
+
 def recorded(s: Script, name: str, cut: int, life: Incarnation | None = None) -> list[ef.Effect]:
     return s.feed(
         ev.SnapshotRecorded(
@@ -91,7 +96,7 @@ def test_at_every_multiple_of_the_setting_one_begins_by_itself_and_a_missed_one_
     assert begun == [20, 43, 60]
 
 
-def test_a_run_that_is_complete_begins_none():
+def test_a_complete_run_takes_its_last_snapshot_once_the_learners_have_left():
     s = fleet(snapshot_every=20, total_global_steps=40)
     begun = []
     while not s.core.state.finished:
@@ -99,6 +104,22 @@ def test_a_run_that_is_complete_begins_none():
         if s.core.state.committed == 20:
             s.feed(ev.SnapshotFailed(global_step=20, message="no room"))
     assert begun == [20]
+    assert only(leave(s, "a", "b"), ef.BeginSnapshot) == []
+    (keep,) = only(leave(s, "c"), ef.KeepSnapshot)
+    assert (keep.global_step, keep.recorded, keep.left_out) == (40, {}, {})
+    assert only(s.feed(ev.SnapshotKept(global_step=40)) + s.advance(1.0), ef.BeginSnapshot) == []
+
+
+@pytest.mark.parametrize("has_rule", [True, False])
+def test_a_request_takes_the_last_round_once_all_learners_have_left(has_rule):
+    s = fleet()
+    s.core.state.rules = Rules(snapshots_at_rest=has_rule)
+    commit(s)
+    assert only(leave(s, *NAMES), ef.BeginSnapshot) == []
+    for _ in range(2):  # An operator may repeat one that has failed.
+        begun = only(s.feed(ev.SnapshotWanted()), ef.BeginSnapshot)
+        assert [x.global_step for x in begun] == [s.core.state.committed] * has_rule
+        s.feed(ev.SnapshotFailed(global_step=s.core.state.committed, message="no room"))
 
 
 @pytest.mark.parametrize("how", ["leaves", "killed", "fenced"])

@@ -13,6 +13,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.core.events import DrainStarted
 from synchronizer_server.core.snapshots import NO_DIRECTORY
 from synchronizer_server.leader import snapshotting
 from synchronizer_server.node.restore import choose, restore_snapshot
@@ -218,7 +219,7 @@ async def test_failed_snapshot_leaves_the_previous_one(full: str) -> None:
         assert fleet.engine.failure is None
 
 
-async def test_ending_run_fails_waiting_and_new_requests() -> None:
+async def test_ending_run_answers_waiting_and_new_requests_with_its_last_round() -> None:
     settings = make_settings(quorum=2, grace=False, total_global_steps=4)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -229,8 +230,10 @@ async def test_ending_run_fails_waiting_and_new_requests() -> None:
         await until(lambda: fleet.engine.core.snapshots.wanted)
         await asyncio.gather(a.turn(), b.turn())
         await fleet.committed_is(4)
-        assert (await refusal(waiting)).reason is Reason.SNAPSHOT_FAILED
-        assert (await refusal(asked(fleet, "two"))).reason is Reason.SNAPSHOT_FAILED
+        assert await waiting == await asked(fleet, "two")
+        await until(lambda: fleet.engine.snapshots.status().complete == "1.4")
+        fleet.engine.handle(DrainStarted())
+        assert (await refusal(asked(fleet, "three"))).reason is Reason.SNAPSHOT_FAILED
         assert (await refusal(asked(fleet, "a b"))).reason is Reason.MALFORMED
 
 
