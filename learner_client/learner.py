@@ -8,7 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Literal, Self, TypeVar
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -63,7 +63,7 @@ class Learner(Participant):
     ``snapshots`` and ``resume_from`` default to the ``DILOCO_*`` variables.
 
     Args:
-        model: an ``nn.Module`` that is already on its device, or a ``Parameters`` implementation.
+        model: an ``nn.Module``, or a ``Parameters`` implementation.
         optimizer: one or several optimizers. The learner hooks ``step`` of the last one, so the
             loop must not call ``learner.step``. Their state is the default ``inner_state``.
         tokens_per_step: tokens (or samples) per optimizer step, over all accumulated batches, or a
@@ -139,7 +139,7 @@ class Learner(Participant):
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         learner_id: str | None = None,
-        tokens_per_step: int | Callable[[], int] | None = None,
+        tokens_per_step: int | Callable[[], int | Tensor] | None = None,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
         scheduler_steps: int | None = None,
         mode: Literal["fleet", "local"] = "fleet",
@@ -219,6 +219,8 @@ class Learner(Participant):
                 check_updates=check_updates,
                 **copies,
             )
+        if isinstance(model, ModuleParameters):
+            self._transfers = model.transfers
         registry = None
         if (inner_state := inner_state or hooks.inner_state) is not None:
             module = model.module if isinstance(model, ModuleParameters) else None

@@ -27,6 +27,7 @@ from learner_client.data.loaders import random_samplers
 from learner_client.data.position import DataPosition, Note, Reader, notes_of
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.parameters import Parameters
+from learner_client.model.transfers import Transfers
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
@@ -35,6 +36,7 @@ from learner_client.step import termination
 from learner_client.step.batches import Batches
 from learner_client.step.hooks import GlobalSchedule, StepHooks
 from learner_client.step.probe import LoopProbe
+from learner_client.step.readings import StepReadings
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync.carrier import DividedModel
 
@@ -71,6 +73,8 @@ class Participant(ABC):
         self._position = DataPosition()
         self._probe = LoopProbe(self._position)
         self._meter = OverheadMeter()
+        self._readings = StepReadings()
+        self._transfers = Transfers()  # A subclass sets those of its module.
         # Any rank that hangs stops rank 0, which has the timeout. The others only log stacks.
         self._watchdog = Watchdog(
             f"rank {rank}" if rank else str(options.learner_id),
@@ -130,13 +134,20 @@ class Participant(ABC):
     # -- training loop ---------------------------------------------------------------------
 
     def step(
-        self, *, num_tokens: int, loss: float | None = None, num_samples: int | None = None
+        self,
+        *,
+        num_tokens: int | torch.Tensor,
+        loss: float | torch.Tensor | None = None,
+        num_samples: int | None = None,
     ) -> None:
         """Ends an inner step. Call it after ``optimizer.step()``. It never waits for the network.
 
         It counts the step, writes pending updates into the model, copies the fragments that are due
         next and queues a report. It also copies the inner state if a peer has requested it, and the
         training state if a snapshot or checkpoint is due.
+
+        On a GPU, it waits for the end of the previous step, but not of this one. Pass the loss and
+        the tokens as tensors if they lie there: the next step then reads and reports them.
 
         Args:
             num_tokens: tokens trained in this step. In an island, those of this rank's batch. Of
@@ -165,8 +176,8 @@ class Participant(ABC):
     def record_loss(self, loss: float | torch.Tensor) -> None:
         """Sets the loss that the next inner step reports, for status, metrics and plots.
 
-        If the optimizer is hooked, call this before ``optimizer.step()``. Reading a GPU tensor
-        synchronizes with the GPU, as ``loss.item()`` does.
+        If the optimizer is hooked, call this before ``optimizer.step()``. A tensor on a GPU is read
+        and reported one step later, so that the GPU does not idle.
         """
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
         self._probe.skips.on_iteration(self._loss)
@@ -212,8 +223,14 @@ class Participant(ABC):
             )
         self._probe.recorded_epochs = epochs
 
-    def _step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+    def _step(
+        self,
+        num_tokens: int | torch.Tensor,
+        loss: float | torch.Tensor | None,
+        num_samples: int | None,
+    ) -> None:
         check_not_capturing()
+        self._transfers.begin_boundary()  # The device is training, so this wait is no overhead.
         if (
             pause_s := self._options.client.pause_after(time.perf_counter() - self._stepped_at)
         ) > 0:
@@ -221,10 +238,8 @@ class Participant(ABC):
         began = time.perf_counter()
         recorded = self._loss if loss is None else loss
         self._loss = None
-        # A float, such as the sum of a mask, would fail in the report and look like an outage.
         step = (
-            int(num_tokens),
-            None if recorded is None else float(recorded),
+            *self._readings.read(num_tokens, recorded),
             self._num_samples if num_samples is None else int(num_samples),
         )
         self._num_samples = None
@@ -232,6 +247,7 @@ class Participant(ABC):
         warnings = self._position.on_step(self.local_step + 1)
         is_terminated = self._send_step(step, self._position.note, warnings)
         self._follow_run()
+        self._transfers.end_boundary()
         now = time.perf_counter()
         self._meter.add(inside_s=now - began, loop_s=now - self._stepped_at)
         self._stepped_at = now
@@ -600,6 +616,7 @@ class Participant(ABC):
         """Leaves without meeting the other ranks."""
         with self._supervision, self.paused():
             self._hooks.remove()
+            self._transfers.release()
             if self._session is not None:
                 self._session.close(reason, timeout_s)
 

@@ -6,7 +6,7 @@ to their owners when a fragment is pulled, and back before an update is offered,
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -21,9 +21,10 @@ from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.parameters import ModuleParameters, copy_all
+from learner_client.model.copying import copy_all
+from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
-from learner_client.model.side_stream import HostCopy, slabs_of
+from learner_client.model.transfers import Staged
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _EXACT: Final = ("float32", "float64")
@@ -37,6 +38,13 @@ class _Plan(NamedTuple):
     """The routing without this rank's own blocks. From host memory, those take no detour."""
     is_exact: bool
     """Whether the model holds the fragment's published copy without rounding."""
+
+
+class _Arriving(NamedTuple):
+    """A flat vector of all blocks that a rank reads, and the result of `Transfers.read` for it."""
+
+    flat: Tensor
+    wait: Callable[[], None] | None
 
 
 class FragmentExchange:
@@ -80,10 +88,10 @@ class FragmentExchange:
         weights = self._own.weights
         with self._calls.in_order():
             self._calls.held.drop(released)
-            if (side := self._own.side_stream) is not None:
-                size = transfers.size_of(routing.reads)
-                flat = torch.empty(size, dtype=torch.float32, device=side.device)
-                self._shares[number] = side.to_host(transfers.pack(routing.reads, weights, flat))
+            if self._own.transfers.has_devices:
+                flat = host_vector(transfers.size_of(routing.reads))
+                wait = self._own.transfers.read(transfers.in_local(routing.reads, weights), flat)
+                self._shares[number] = _Arriving(flat, wait)
                 return
             flat = host_vector(transfers.size_of(travelling.reads))
             vector = None
@@ -103,10 +111,9 @@ class FragmentExchange:
                 specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
                 module.before_write({name for x in specs for name in (x.name, *x.aliases)})
             staged = self._shares.pop(number)
-            if (side := self._own.side_stream) is not None:
-                flat = side.to_device(staged)
+            if isinstance(staged, Staged):
                 with self._own.overwriting(fragment, regions):
-                    transfers.unpack(routing.writes, weights, flat)
+                    self._own.transfers.write(transfers.in_local(routing.writes, weights), staged)
                 return
             flat, vector = staged
             with self._own.overwriting(fragment, regions):
@@ -120,22 +127,21 @@ class FragmentExchange:
         """Returns this rank's range of a copy, fp32 on the CPU."""
         (routing, travelling, _) = self._plans[fragment]
         copy = self._shares[number]
-        if not isinstance(copy, HostCopy):
+        if not isinstance(copy, _Arriving):
             return transfers.gather(call, self._rank, travelling, *copy)
-        copy.read_into(flat := host_vector(transfers.size_of(routing.reads)))
-        return transfers.gather(call, self._rank, routing, flat)
+        if copy.wait is not None:
+            copy.wait()
+        return transfers.gather(call, self._rank, routing, copy.flat)
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
         (routing, travelling, _) = self._plans[fragment]
         vector = self._shares[published]
-        if (side := self._own.side_stream) is None:
+        if not self._own.transfers.has_devices:
             self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
             return
         flat = transfers.spread(call, self._rank, routing, vector)
-        self._shares[number] = slabs = side.pinned(flat.numel())
-        for pinned, slab in zip(slabs, slabs_of(flat), strict=True):
-            pinned.copy_(slab)
+        self._shares[number] = self._own.transfers.pin(flat)
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""

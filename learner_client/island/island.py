@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, Literal, TypeVar
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -55,7 +56,7 @@ class Island(Participant):
         with Island(model, address="127.0.0.1:50051", learner_id="island-0") as island:
             while not (island.finished or island.draining):
                 ...  # your own step, in any parallelism
-                island.step(num_tokens=batch.numel(), loss=loss.item())  # this rank's
+                island.step(num_tokens=batch.numel(), loss=loss)  # this rank's
 
     Every rank must create it, enter it and make the same calls in the same order. All ranks get the
     same results and errors. If a rank dies, the others raise ``UNAVAILABLE``. ``async with`` is not
@@ -117,7 +118,7 @@ class Island(Participant):
         optimizer: Optimizer | Sequence[Optimizer] | None = None,
         *,
         learner_id: str | None = None,
-        tokens_per_step: int | Callable[[], int] | None = None,
+        tokens_per_step: int | Callable[[], int | Tensor] | None = None,
         data_parallel: tuple[int, int] | None = None,
         tied_weights: Iterable[Sequence[str]] = (),
         placement: PlacementProvider | None = None,
@@ -177,6 +178,7 @@ class Island(Participant):
                 check_updates=check_updates,
                 **copies,
             )
+            self._transfers = self._parameters.transfers
             blocks = blocks_in(module)
             self._batches = batches = given or find_batches(ranks, parts_of(model), None, blocks)
             own = next(index for index, each in enumerate(batches) if ranks.rank in each)

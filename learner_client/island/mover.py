@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from dataclasses import astuple
 
 from decoupled_diloco.layout import Fragment
+from decoupled_diloco.layout.in_flight import MAX_STAGED
 from learner_client.island.calls import Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
 from learner_client.island.ranks import Ranks
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle
-from learner_client.model.side_stream import MAX_STAGED
 
 
 class FragmentMover:

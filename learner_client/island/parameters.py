@@ -52,6 +52,7 @@ class IslandParameters(DividedModel):
         carrier: encodes and updates the fragments on all ranks.
         replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
         align_copies: as in ``ModuleParameters``. Every rank calls it for itself.
+        transfers: as in ``ModuleParameters``, for this rank.
         export_names: how exports name the tensors of all ranks.
 
     Raises:
@@ -82,6 +83,7 @@ class IslandParameters(DividedModel):
             options["embedding_names"] = [x for x in embedding_names if plain_name(x) in names]
         self._own = own = ranks.on_each(lambda: ModuleParameters(model, **options))
         self.replacement, self.align_copies = own.replacement, own.align_copies
+        self.transfers = own.transfers
         self.model = WholeModel(
             ranks,
             own,

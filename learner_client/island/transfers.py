@@ -14,7 +14,7 @@ from torch import Tensor
 from learner_client.island.blocks import Block, Blocks, Routing, all_of, dense_strides
 from learner_client.island.calls import Call
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.parameters import copy_all
+from learner_client.model.copying import copy_all
 
 Local = Callable[[str], Tensor]
 """Returns this rank's local tensor of a name."""
@@ -25,10 +25,14 @@ def size_of(blocks: Blocks) -> int:
     return sum(block.num_elements for block in all_of(blocks))
 
 
+def in_local(blocks: Blocks, local: Local) -> list[Tensor]:
+    """Returns each block as a view of its local tensor, in the order of a flat vector."""
+    return [local(x.name)[x.region] for x in all_of(blocks)]
+
+
 def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Returns each block as a view of a flat vector, and as a view of its local tensor."""
-    own = all_of(blocks)
-    return list(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
+    return list(zip(_cut(flat, all_of(blocks)), in_local(blocks, local), strict=True))
 
 
 def in_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> list[tuple[Tensor, Tensor]]:

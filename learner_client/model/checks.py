@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.devices import is_capturing
 
 CHECK_EVERY: Final = 32
 """Inner steps between two walks over the model, which take time in proportion to its modules."""
@@ -51,8 +52,7 @@ def check_not_capturing() -> None:
     Raises:
         UsageError: ``CONFIG_CONFLICT``.
     """
-    is_used = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    if is_used and torch.cuda.is_current_stream_capturing():
+    if is_capturing():
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "an inner step cannot end inside a CUDA graph, because a replay would neither count "

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Literal, Protocol, runtime_checkable
 
 import torch
 from torch import nn
 from torch.optim import LBFGS, Optimizer
 
-from decoupled_diloco import kernels
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import HostCapture
 from learner_client.model.checks import CHECK_EVERY, check_all_merged
+from learner_client.model.copying import pack
 from learner_client.model.frozen import (
     can_share,
     check_frozen_mode,
@@ -26,9 +24,9 @@ from learner_client.model.frozen import (
     shares_frozen,
 )
 from learner_client.model.replacement import ReplacementCheck
-from learner_client.model.side_stream import SideStream
 from learner_client.model.survival import SurvivalCheck
 from learner_client.model.tensors import local_tensor
+from learner_client.model.transfers import Transfers
 from learner_client.model.views import is_source, whole_name
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
@@ -39,11 +37,6 @@ _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
 _ROUNDED_AT_ONCE: Final = 1 << 17
 """Elements that `_round` converts at a time, so that they stay in the cache between its copies."""
-
-_ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
-"""Longer than any tensor. ctypes would otherwise create a type for each length."""
-_MIN_STREAMED: Final = 1 << 18
-"""Elements from which a copy gains by bypassing the cache."""
 
 
 def plain_name(name: str) -> str:
@@ -110,7 +103,7 @@ class KnowsModel(Protocol):
 
 
 class ModuleParameters:
-    """The ``Parameters`` of an ``nn.Module``, on CPU or CUDA, in any mix of floating dtypes.
+    """The ``Parameters`` of an ``nn.Module``, on any devices, in any mix of floating dtypes.
 
     Tied parameters count once, under their first name. By default, the embeddings are the weights
     of ``nn.Embedding`` and ``nn.EmbeddingBag`` and anything tied to them.
@@ -130,7 +123,7 @@ class ModuleParameters:
         shares_frozen: whether a new run is to merge those too.
         module: the model.
         replacement: detects weights that were replaced from outside.
-        side_stream: the transfers to and from the model's GPU; None unless it is on exactly one.
+        transfers: moves the weights between their devices and the host.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE`` if a parameter cannot be merged, ``CONFIG_INVALID``
@@ -190,9 +183,7 @@ class ModuleParameters:
         )
         self._survival = SurvivalCheck(self.replacement.warn_once) if is_checked else None
         self._num_steps = 0
-        devices = {parameter.device for parameter in merged}
-        is_one_gpu = [device.type for device in devices] == ["cuda"]
-        self.side_stream = SideStream(devices.pop()) if is_one_gpu else None
+        self.transfers = Transfers(merged)
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
@@ -238,6 +229,7 @@ class ModuleParameters:
         self._copies.refresh()
         self._watch(fragment, regions)
         self._with_master[fragment] = set()
+        self.transfers.follow(self.named[name] for name, _ in regions)
         pending = []
         for name, index in regions:
             master, others = self._copies.of(self.named[name])
@@ -250,8 +242,8 @@ class ModuleParameters:
                 pending.append((target, weights, before, [other[index] for other in others]))
         with self.replacement.own_write(self.named[name] for name, _ in regions):
             yield
-            for target, weights, before, others in pending:
-                target.copy_(weights)
+            self.transfers.copy([(target, weights) for target, weights, *_ in pending])
+            for _, weights, before, others in pending:
                 for other in others:
                     _shift(other, before, weights)
         if self._survival is not None:
@@ -266,31 +258,24 @@ class ModuleParameters:
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert out.shape == (fragment.num_elements,), (out.shape, fragment.num_elements)
-        copy_all((part, self._part_of(piece)) for piece, part in _parts(fragment, out))
+        pack(self._weights_of(fragment), out)
 
+    @torch.no_grad()
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
-        """Reads a fragment into a capture. On a single GPU, it does not wait for the transfer."""
-        if (side := self.side_stream) is None:
-            self.read_fragment(fragment, capture.vector)
-            return
-        flat = torch.empty_like(capture.vector, device=side.device)
-        self.read_fragment(fragment, flat)
-        # The reader fills the buffer, so a copy that is never pulled costs the host nothing.
-        capture.wait = partial(side.to_host(flat).read_into, capture.vector)
+        """Reads a fragment into a capture. On a GPU, it does not wait for the transfer."""
+        capture.wait = self.transfers.read(self._weights_of(fragment), capture.vector)
 
     def stage(self, fragment: Fragment, vector: torch.Tensor) -> None:
-        """See ``StagesAhead``. On a single GPU, it copies the update into pinned memory."""
-        if self.side_stream is not None:
-            self.side_stream.stage(fragment.index, vector)
+        """See ``StagesAhead``. For a GPU, it copies the update into pinned memory."""
+        self.transfers.stage(fragment.index, vector)
 
     @torch.no_grad()
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
-        side = self.side_stream
-        flat = vector if side is None else side.to_device(side.staged(fragment.index, vector))
+        staged = self.transfers.take_staged(fragment.index, vector)
         with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
-            copy_all((self._part_of(piece), part) for piece, part in _parts(fragment, flat))
+            self.transfers.write(self._weights_of(fragment), staged)
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
         """See ``Parameters``."""
@@ -309,6 +294,9 @@ class ModuleParameters:
         with_master = self._with_master.get(fragment)
         is_master = with_master is None or name in with_master
         return (self.weights(name) if is_master else self.named[name]).dtype
+
+    def _weights_of(self, fragment: Fragment) -> list[torch.Tensor]:
+        return [self._part_of(piece) for piece in fragment.pieces]
 
     def _part_of(self, piece: Piece) -> torch.Tensor:
         weights = self.weights(piece.tensor)
@@ -340,43 +328,6 @@ def _shift(copy: torch.Tensor, before: torch.Tensor, after: torch.Tensor) -> Non
     """Shifts a weight copy by the weights' change. Non-finite elements get the new weights."""
     copy.add_((after.float() - before.float()).to(copy.device))
     copy.copy_(torch.where(copy.isfinite(), copy, after.to(copy)))
-
-
-def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
-    alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
-    streamed = []
-    for target, source in pairs:
-        if _is_streamed(target) and _is_streamed(source):
-            streamed.append((_memory_of(source), _memory_of(target), source, target))
-            torch.autograd.graph.increment_version(target)
-            continue
-        targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
-        targets.append(target)
-        sources.append(source)
-    # These run back to back, because each evicts the interpreter from the processor's caches.
-    for read, written, *_owners in streamed:
-        kernels.copy(read, written)
-    for targets, sources in alike.values():
-        torch._foreach_copy_(targets, sources)
-
-
-def _is_streamed(tensor: torch.Tensor) -> bool:
-    """Whether `kernels.copy` can copy a tensor, and is faster at it than torch."""
-    return (
-        type(tensor) in (torch.Tensor, nn.Parameter)
-        and tensor.is_cpu
-        and tensor.dtype is torch.float32
-        and tensor.numel() >= _MIN_STREAMED
-        and tensor.is_contiguous()
-        and tensor.data_ptr() % 4 == 0
-        and torch.get_num_threads() == 1  # torch spreads a copy over its threads
-    )
-
-
-def _memory_of(tensor: torch.Tensor) -> memoryview:
-    """Borrows a streamed tensor's memory. ``numpy()`` would forbid resizing its storage forever."""
-    return memoryview(_ANY_BYTES.from_address(tensor.data_ptr()))[: tensor.nbytes]
 
 
 def _parts(fragment: Fragment, vector: torch.Tensor) -> Iterator[tuple[Piece, torch.Tensor]]:

@@ -1,124 +1,159 @@
-"""Overlaps fragment transfers between a CUDA device and the host with training.
+"""Overlaps the transfers between one accelerator and the host with training, in bounded memory.
 
-Only the training stream touches parameters. It copies them to or from one flat vector on the
-device. The side streams transfer only that vector, so they cannot race an optimizer step.
+Only the training stream touches parameters. It copies them to or from a flat vector on the device.
+The side streams transfer only that vector, so they cannot race an optimizer step.
 
 On the host, the vector lies in pinned *slabs*. PyTorch rounds each pinned allocation up to a power
 of two and never frees it, so a whole fragment could pin twice its size. Slabs are a power of two
-themselves and serve fragments of any size. PyTorch reuses a dropped slab once its transfer is over.
-
-This module has not been run on a GPU.
+themselves and serve fragments of any size.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
+import contextlib
+import weakref
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-SLAB_ELEMENTS: Final = 1 << 21
-"""Elements of a full slab, 8 MiB in fp32."""
-
-MAX_STAGED: Final = 4
-"""Limit on staged updates. A join receives all fragments at once, and must not pin them all."""
+from decoupled_diloco.layout.in_flight import MAX_INWARD, MAX_OUTWARD, MAX_STAGED, SLAB_ELEMENTS
+from learner_client.model.copying import pack, unpack
+from learner_client.model.devices import pinned_vector, sleep_until, using
 
 
-def slabs_of(vector: Tensor) -> list[Tensor]:
-    """Returns a vector as consecutive views of at most `SLAB_ELEMENTS`; none if it is empty."""
-    return [vector[at : at + SLAB_ELEMENTS] for at in range(0, vector.numel(), SLAB_ELEMENTS)]
-
-
-@dataclass(frozen=True, slots=True)
-class HostCopy:
-    """A vector that is on its way to the host.
-
-    Attributes:
-        slabs: its parts, cut as by `slabs_of`.
-        wait: blocks until they are complete. Any thread may call it, any number of times.
-    """
+class HostCopy(NamedTuple):
+    """A vector in pinned slabs, which are complete once the event ``arrival`` has passed."""
 
     slabs: Sequence[Tensor]
-    wait: Callable[[], None] = lambda: None
+    arrival: torch.Event
 
-    def read_into(self, out: Tensor) -> None:
-        """Waits, then copies the vector into ``out``."""
-        self.wait()
-        _copy_slabs(slabs_of(out), self.slabs)
+    def read_into(self, parts: Sequence[Tensor]) -> None:
+        """Waits, then copies the vector into consecutive parts. For background threads."""
+        sleep_until(self.arrival)
+        _copy_parts(parts, self.slabs)
+
+
+class _Loan(NamedTuple):
+    """A flat vector that the stream ``owner`` has allocated, and another uses until ``end``.
+
+    ``record_stream`` would keep such memory until the device has got there, so a host that runs
+    ahead would allocate ever more. Once the owner waits for the end, it can reuse it at once.
+    """
+
+    flat: Tensor
+    owner: torch.Stream
+    end: torch.Event
 
 
 class SideStream:
-    """Transfers fp32 vectors to and from ``device``, with one stream for each direction."""
+    """Transfers tensors to and from ``device`` in fp32, with one stream for each direction."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._outward = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        self._inward = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        self._lock = threading.Lock()
-        self._staged: dict[int, tuple[Tensor, list[Tensor]]] = {}
+        self._outward = torch.Stream(device)
+        self._inward = torch.Stream(device)
+        self._outward_loans: deque[_Loan] = deque()
+        self._inward_loans: deque[_Loan] = deque()
+        self._uploads: deque[torch.Event] = deque()
+        self._boundary: torch.Event | None = None
+        self._num_copies = 0
+        self._max_uploads = MAX_STAGED
+        weakref.finalize(self, _release, self._outward_loans, self._inward_loans).atexit = False
 
-    def pinned(self, num_elements: int) -> list[Tensor]:
-        """Returns uninitialized pinned slabs for a vector."""
-        starts = range(0, num_elements, SLAB_ELEMENTS)
-        # A thread's current device is 0 at first, and pinning would create a context there.
-        with torch.cuda.device(self.device):
-            return [_pinned(min(SLAB_ELEMENTS, num_elements - at)) for at in starts]
+    def begin_boundary(self) -> None:
+        """Waits until the device has finished the previous step boundary and its transfers."""
+        if self._boundary is not None:
+            _wait_for(self._boundary)
+        self._num_copies = 0
+        self.release()
 
-    def to_host(self, flat: Tensor) -> HostCopy:
-        """Starts copying ``flat`` to the host, without waiting. Do not modify ``flat``."""
-        slabs = self.pinned(flat.numel())
-        self._outward.wait_stream(torch.cuda.current_stream(self.device))
-        with torch.cuda.stream(self._outward):
-            _copy_slabs(slabs, slabs_of(flat), non_blocking=True)
-        flat.record_stream(self._outward)  # Keeps the allocator from reusing it mid-transfer.
-        # A blocking event makes the waiting thread sleep instead of spin.
-        done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
-        done.record(self._outward)
-        return HostCopy(slabs, done.synchronize)
+    def end_boundary(self) -> None:
+        """Marks the point for which the next boundary waits."""
+        self._outward.wait_stream(self._training)
+        self._boundary = self._outward.record_event()
+        # A slower learner gets about as many updates in one step as it makes copies.
+        self._max_uploads = max(self._num_copies, MAX_STAGED)
 
-    def stage(self, fragment: int, vector: Tensor) -> None:
-        """Copies an update into pinned slabs for `staged`, if there is room. For one thread."""
-        with self._lock:
-            self._staged.pop(fragment, None)
-            if len(self._staged) >= MAX_STAGED:
-                return
-        slabs = self.pinned(vector.numel())
-        _copy_slabs(slabs, slabs_of(vector))
-        with self._lock:
-            self._staged[fragment] = vector, slabs
+    def release(self) -> None:
+        """Frees the flat vectors, without waiting."""
+        _release(self._outward_loans, self._inward_loans)
 
-    def staged(self, fragment: int, vector: Tensor) -> list[Tensor]:
-        """Takes the pinned slabs of an update. If it was not staged, returns its own slabs."""
-        with self._lock:
-            if fragment in self._staged and self._staged[fragment][0] is vector:
-                return self._staged.pop(fragment)[1]
-        return slabs_of(vector)
+    def to_host(self, tensors: Sequence[Tensor], size: int) -> HostCopy:
+        """Starts copying tensors of ``size`` elements to the host, as they are now."""
+        self._num_copies += 1
+        _end_loans(self._outward_loans, keep=MAX_OUTWARD - 1)
+        flat = torch.empty(size, dtype=torch.float32, device=self.device)
+        pack(tensors, flat)
+        slabs = self._slabs(size)
+        training = self._training
+        self._outward.wait_stream(training)
+        with using(self._outward):
+            _copy_parts(slabs, [flat])
+        arrival = self._outward.record_event()
+        self._outward_loans.append(_Loan(flat, training, arrival))
+        return HostCopy(slabs, arrival)
 
-    def to_device(self, slabs: Sequence[Tensor]) -> Tensor:
-        """Joins slabs on the device. Later work on the current stream waits for the copy.
+    def pin(self, parts: Sequence[Tensor]) -> list[Tensor]:
+        """Copies the consecutive parts of a vector into slabs. Any thread may call it."""
+        slabs = self._slabs(sum(map(len, parts)))
+        _copy_parts(slabs, parts)
+        return slabs
 
-        The call does not wait for pinned slabs, which must not be modified afterwards. It waits
-        until the driver has read any others.
+    def to_device(self, slabs: Sequence[Tensor], tensors: Sequence[Tensor]) -> None:
+        """Overwrites tensors with the result of `pin`, in the order of the current stream.
+
+        Slabs stay pinned until they are uploaded, so in a long series the host waits for room.
         """
-        training = torch.cuda.current_stream(self.device)
-        with torch.cuda.stream(self._inward):
-            size = sum(slab.numel() for slab in slabs)
-            flat = torch.empty(size, dtype=torch.float32, device=self.device)
-            _copy_slabs(slabs_of(flat), slabs, non_blocking=True)
+        while len(self._uploads) >= self._max_uploads:
+            _wait_for(self._uploads.popleft())
+        _end_loans(self._inward_loans, keep=MAX_INWARD - 1)
+        with using(self._inward):
+            flat = torch.empty(sum(map(len, slabs)), dtype=torch.float32, device=self.device)
+            _copy_parts([flat], slabs)
+        self._uploads.append(self._inward.record_event())
+        training = self._training
         training.wait_stream(self._inward)
-        flat.record_stream(training)
-        return flat
+        unpack(flat, tensors)
+        self._inward_loans.append(_Loan(flat, self._inward, training.record_event()))
+
+    @property
+    def _training(self) -> torch.Stream:
+        return torch.accelerator.current_stream(self.device)
+
+    def _slabs(self, size: int) -> list[Tensor]:
+        sizes = (min(SLAB_ELEMENTS, size - at) for at in range(0, size, SLAB_ELEMENTS))
+        return [pinned_vector(x, torch.float32, self.device) for x in sizes]
 
 
-def _pinned(num_elements: int) -> Tensor:
-    return torch.empty(num_elements, dtype=torch.float32, device="cpu", pin_memory=True)
+def _wait_for(event: torch.Event) -> None:
+    if not event.query():
+        event.synchronize()
 
 
-def _copy_slabs(
-    targets: Sequence[Tensor], sources: Sequence[Tensor], *, non_blocking: bool = False
-) -> None:
-    for target, source in zip(targets, sources, strict=True):
-        target.copy_(source, non_blocking=non_blocking)
+def _end_loans(loans: deque[_Loan], *, keep: int) -> None:
+    while len(loans) > keep:
+        loan = loans.popleft()
+        loan.owner.wait_event(loan.end)
+
+
+def _release(*directions: deque[_Loan]) -> None:
+    with contextlib.suppress(RuntimeError):  # A failed device must not hide the loop's own error.
+        for loans in directions:
+            _end_loans(loans, keep=0)
+
+
+def _copy_parts(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copies between two ways of cutting one vector, without waiting for a device."""
+    rest = deque(sources)
+    for target in targets:
+        at = 0
+        while at < len(target):
+            source = rest.popleft()
+            size = min(len(source), len(target) - at)
+            target[at : at + size].copy_(source[:size], non_blocking=True)
+            if size < len(source):
+                rest.appendleft(source[size:])
+            at += size

@@ -390,18 +390,16 @@ class Exchange:
                 self._drop_capture(fragment)
             return [self._blank(fragment) for fragment in due]
 
-    def offer_copies(self, captures: list[Capture]) -> None:
-        """Makes copies available to pushes. An incomplete copy must have its ``wait`` set."""
+    def offer_copy(self, capture: Capture) -> None:
+        """Makes a copy available to pushes. An incomplete copy must have its ``wait`` set."""
         with self._lock:
             if self._is_void:
-                for capture in captures:
-                    capture.is_current = False
-                    self._recycle(capture)
+                capture.is_current = False
+                self._recycle(capture)
                 return
-            for capture in captures:
-                self._drop_capture(capture.stamp.fragment)
-                self._captures[capture.stamp.fragment] = capture
-                self.core.copied(capture.stamp)
+            self._drop_capture(capture.stamp.fragment)
+            self._captures[capture.stamp.fragment] = capture
+            self.core.copied(capture.stamp)
 
     def report(
         self,
@@ -479,5 +477,7 @@ class Exchange:
             self._recycle(capture)
 
     def _recycle(self, capture: Capture) -> None:
-        if isinstance(capture, HostCapture) and not capture.is_current and not capture.num_readers:
+        is_unused = not capture.is_current and not capture.num_readers
+        # The thread of a cancelled push may yet complete a copy that was in flight.
+        if is_unused and isinstance(capture, HostCapture) and capture.wait is None:
             self._buffers.give(capture.buffer)

@@ -103,10 +103,10 @@ class Boundary:
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""
-        captures = self._exchange.to_copy()
-        for capture in captures:
+        for capture in self._exchange.to_copy():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
-        self._exchange.offer_copies(captures)
+            # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
+            self._exchange.offer_copy(capture)
 
     def saved_state(self) -> ResumePoint:
         """Returns the learner's own state. During a snapshot, this is its state at the cut.

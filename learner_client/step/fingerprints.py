@@ -11,13 +11,14 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final
 
 import torch
 from torch import Tensor, nn
 
 from learner_client.core.openings import OPENING_STEPS
 from learner_client.data.loaders import MAX_VALUES, checksum, thinned, values_in
+from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
 
 _MODULE_CALL: Final = nn.Module._wrapped_call_impl.__code__
@@ -25,11 +26,8 @@ _MAX_EVENTS: Final = 100_000
 """Calls and returns after which a step's inputs are given up, which bounds the cost of looking."""
 
 
-class _Sample(NamedTuple):
-    """The checksum of some elements of a tensor, or their copy on its way from a GPU."""
-
-    value: int | Tensor
-    copied: torch.Event | None = None
+_Sample = int | LateCopy
+"""The checksum of some elements of a tensor, or their copy on its way from a GPU."""
 
 
 class BatchFingerprints:
@@ -77,9 +75,9 @@ class BatchFingerprints:
         samples, self._inputs, self._yielded = self._inputs or self._yielded, [], []
         if samples:
             self._steps.append(samples)
-        while self._steps and all(x.copied is None or x.copied.query() for x in self._steps[0]):
-            values = (x.value for x in self._steps.popleft())
-            yield hash(tuple(x if isinstance(x, int) else checksum(x) for x in values))
+        while self._steps and all(isinstance(x, int) or x.is_ready() for x in self._steps[0]):
+            known = self._steps.popleft()
+            yield hash(tuple(x if isinstance(x, int) else checksum(*x.result()) for x in known))
 
     def look_ahead(self) -> None:
         """Prepares for the next step's batch. Call it last in a step, since it slows calls down."""
@@ -142,7 +140,8 @@ def _add_samples(value: object, samples: list[_Sample]) -> None:
     with contextlib.suppress(Exception):
         tensors = (x for x in values_in(value) if isinstance(x, Tensor))
         found = itertools.islice(tensors, MAX_VALUES - len(samples))
-        samples.extend(filter(None, (_sample_of(local_tensor(x)) for x in found)))
+        taken = (_sample_of(local_tensor(x)) for x in found)
+        samples.extend(x for x in taken if x is not None)
 
 
 def _sample_of(tensor: Tensor) -> _Sample | None:
@@ -151,9 +150,5 @@ def _sample_of(tensor: Tensor) -> _Sample | None:
     tensor = thinned(tensor)
     tensor.untyped_storage()  # Raises for a tensor without values of its own.
     if tensor.is_cpu:
-        return _Sample(checksum(tensor))
-    if not tensor.is_cuda or torch.cuda.is_current_stream_capturing():
-        return None
-    # The copy goes to pinned memory, in the order of the stream.
-    copy = tensor.to("cpu", non_blocking=True)
-    return _Sample(copy, torch.cuda.current_stream(tensor.device).record_event())
+        return checksum(tensor)
+    return LateCopy([tensor]) if has_streams(tensor.device) and not is_capturing() else None

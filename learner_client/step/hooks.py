@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, SupportsFloat
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
@@ -38,7 +38,7 @@ class StepHooks:
         self,
         model: object,
         optimizer: Optimizer | Sequence[Optimizer] | None,
-        tokens_per_step: int | Callable[[], int] | None,
+        tokens_per_step: int | Callable[[], int | Tensor] | None,
         weight_copies: WeightCopiesAdapter | None,
     ) -> None:
         if (optimizer is None) != (tokens_per_step is None):
@@ -68,7 +68,7 @@ class StepHooks:
         self._num_groups = 0
         self._stepping: int | None = None
 
-    def attach(self, step: Callable[[int], None]) -> None:
+    def attach(self, step: Callable[[int | Tensor], None]) -> None:
         """Calls ``step`` with the tokens of every inner step from now on."""
         state = self.inner_state
         if state is None:

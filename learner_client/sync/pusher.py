@@ -11,6 +11,7 @@ from typing import Final
 
 from decoupled_diloco.codecs import CHUNK_BYTES, agreed_chunk_bytes, codec_in_force
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
+from decoupled_diloco.layout.in_flight import most_pushes
 from decoupled_diloco.rpc.wire import incarnation_to, version_to
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from decoupled_diloco.values.versions import Incarnation
@@ -128,7 +129,7 @@ class Pusher:
         ``chunk_bytes`` is the size that the leader offers.
         """
         self._expire(lambda global_step: global_step == pull.global_step)
-        if len(self._tasks) >= 2 * grant.settings.overlap + 2:
+        if len(self._tasks) >= most_pushes(grant.settings.overlap):
             return Reason.OUT_OF_MEMORY_BUDGET
         work = self._link.exchange.pull(pull)
         if isinstance(work, AnswerDecline):

@@ -1,8 +1,6 @@
-"""The learner's GPU path, as far as the meta device and stand-in streams can show it."""
+"""The learner's GPU path, as far as the meta device can show it. See also ``tests/gpu``."""
 
 from __future__ import annotations
-
-import threading
 
 import pytest
 import torch
@@ -18,8 +16,6 @@ from learner_client.checkpoint.training_state import (
 from learner_client.data.leased_data import epoch_order
 from learner_client.model import safetensors_io
 from learner_client.model.module_buffers import ModuleBuffers, _is_known
-from learner_client.model.side_stream import MAX_STAGED, SideStream
-from tests.support.learner.fake_cuda import SLAB, fake_cuda
 from tests.support.learner.learner_kit import (
     NAME,
     alone,
@@ -98,49 +94,10 @@ def test_published_weights_and_leased_data_ignore_the_default_device(tmp_path):
     assert sorted(order) == list(range(5))
 
 
-def test_on_a_gpu_only_the_background_thread_waits_for_copies_and_stages_updates(monkeypatch):
-    model, training, uploaded = make_model(), threading.current_thread(), []
-    to_device = SideStream.to_device
-
-    def record_upload(self, slabs):
-        uploaded.append(slabs)
-        return to_device(self, slabs)
-
-    monkeypatch.setattr(SideStream, "to_device", record_upload)
-    with (
-        fake_cuda() as usage,
-        served() as server,
-        Learner(model, learner_id=NAME, address=server.address) as learner,
-    ):
-        exchange_fragment(server, learner, model)
-    assert len(usage.waits) == 1
-    assert training not in usage.waits
-    assert max(size for _, size in usage.pinned) == SLAB
-    staged = usage.pinned[-len(uploaded[-1]) :]
-    assert all(thread is not training for thread, _ in staged)
-    assert [size for _, size in staged] == [x.numel() for x in uploaded[-1]]
-    assert all(x._base is None for x in uploaded[-1]), "slabs, not views of the published copy"
-
-
-def test_staging_is_bounded_and_never_writes_another_update():
-    with fake_cuda() as usage:
-        parameters = ModuleParameters(make_model())
-        settings = make_settings(strategy="sub-tensor", num_fragments=MAX_STAGED + 2)
-        fragments = layout_in(settings, parameters.tensors).fragments
-        vectors = [torch.randn(x.num_elements) for x in fragments]
-        for fragment, vector in zip(fragments, vectors, strict=True):
-            parameters.stage(fragment, vector)
-        assert sum(size for _, size in usage.pinned) == sum(map(len, vectors[:MAX_STAGED]))
-        parameters.stage(fragments[0], vectors[0] + 1)
-        for fragment, vector in zip(fragments, vectors, strict=True):
-            parameters.write_fragment(fragment, vector)
-            parameters.read_fragment(fragment, found := torch.empty_like(vector))
-            assert torch.equal(found, vector)
-
-
 def test_a_step_inside_a_cuda_graph_capture_is_refused_and_not_counted(monkeypatch):
     model = make_model()
     with alone(model) as learner, monkeypatch.context() as patch:
+        patch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device("cuda"))
         patch.setattr(torch.cuda, "is_initialized", lambda: True)
         patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
         with pytest.raises(UsageError, match="outside the graph"):

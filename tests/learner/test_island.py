@@ -63,7 +63,7 @@ def vector_of(model, fragment):
 
 
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
-@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_side_stream], ids=["cpu", "gpu"])
+@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
 def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, enter):
     model = cases.plain_model()
     with joined(job, kind, enter, strategy="sub-tensor", num_fragments=5, overlap=4) as server:

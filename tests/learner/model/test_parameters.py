@@ -12,7 +12,6 @@ from decoupled_diloco import kernels
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, Strategy, build_layout
 from learner_client import ModuleParameters
-from learner_client.model.captures import HostCapture
 
 
 class Odd(nn.Module):
@@ -163,22 +162,6 @@ def test_an_optimizer_sees_written_fragments():
     model(torch.ones(1, 3)).sum().backward()
     optimizer.step()
     assert model[1].bias.tolist() == [-1.0, -1.0, -1.0]
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_a_gpu_capture_is_unaffected_by_the_next_step():
-    model = Odd().cuda()
-    parameters = ModuleParameters(model)
-    for fragment in next(layouts(parameters)).fragments:
-        vector, buffer = torch.randn(fragment.num_elements), torch.zeros(fragment.num_elements)
-        capture = HostCapture(stamp=None, buffer=buffer, vector=buffer)
-        parameters.write_fragment(fragment, vector)
-        torch.cuda._sleep(20_000_000)  # the device lags behind the host
-        parameters.capture(fragment, capture)
-        for parameter in model.parameters():
-            parameter.detach().fill_(torch.nan)
-        capture.wait()
-        assert torch.equal(capture.vector, parameters.local_view_of(fragment, vector))
 
 
 @pytest.mark.parametrize(("num_threads", "num_streamed"), [(1, 2), (2, 0)])

@@ -67,7 +67,8 @@ def step(exchange: Exchange, value: float) -> None:
     captures = exchange.to_copy()
     for capture in captures:
         capture.vector.fill_(value)
-    exchange.offer_copies(captures)
+    for capture in captures:
+        exchange.offer_copy(capture)
 
 
 def test_a_copy_that_is_being_read_is_never_written():

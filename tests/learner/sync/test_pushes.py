@@ -9,7 +9,6 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.codecs import Stager
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from learner_client.model.side_stream import HostCopy
 from learner_client.sync.feedback import Feedback
 from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import (
@@ -81,16 +80,14 @@ async def test_a_residual_is_handed_to_one_push_only():
 
 
 async def test_a_push_waits_for_a_copy_in_flight(monkeypatch):
-    class Late:
-        device = torch.device("cpu")
-
-        def to_host(self, flat):
-            slab = torch.full_like(flat, torch.nan)
-            return HostCopy([slab], lambda: slab.copy_(flat))
+    def read_late(tensors, out):
+        flat = torch.cat([x.flatten() for x in tensors])
+        out.fill_(torch.nan)
+        return lambda: out.copy_(flat)
 
     service, model = ScriptedSynchronizer(make_settings(codec_up="fp32")), make_model()
     async with make_learner(service, model) as learner:
-        monkeypatch.setattr(learner._session.parameters, "side_stream", Late())
+        monkeypatch.setattr(learner._session.parameters.transfers, "read", read_late)
         base = local_vector(learner, 1)
         await push(service, learner, model, 1)
         assert torch.equal(service.pushes[0].vector, base - local_vector(learner, 1))

@@ -39,9 +39,9 @@ from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
 from learner_client.model.parts import module_of
 from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.model.transfers import Transfers
 from learner_client.sync.updates import StagedUpdate
 from learner_client.transport.runtime import Runtime
-from tests.support.learner.fake_cuda import fake_cuda
 from tests.support.learner.published_kit import fused_model
 
 TOKENS = torch.arange(7)
@@ -102,9 +102,9 @@ def enter(kind: str, options: dict) -> list:
     return now.island.rank_shard
 
 
-def enter_with_side_stream(kind: str, options: dict) -> None:
-    """Enters as on a GPU, until `leave`."""
-    patches.enter_context(fake_cuda())
+def enter_with_flat_vectors(kind: str, options: dict) -> None:
+    """Enters, and routes all blocks through flat vectors as for a GPU, until `leave`."""
+    patches.enter_context(mock.patch.object(Transfers, "has_devices", True))
     enter(kind, options)
 
 

@@ -1,0 +1,43 @@
+"""Limits on the fragments in flight between a learner's accelerator and its host.
+
+The learner enforces them, and ``diloco plan`` counts them. See docs/accelerators.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+SLAB_ELEMENTS: Final = 1 << 21
+"""Elements of a full allocation of pinned memory, 8 MiB in fp32."""
+
+MAX_OUTWARD: Final = 3
+"""Copies on the device that are on their way to the host. The default overlap makes this many."""
+
+MAX_INWARD: Final = 2
+"""Updates on the device that are yet to be written."""
+
+MAX_STAGED: Final = 4
+"""Updates that are pinned ahead of their step. A join receives all, and must not pin them all."""
+
+
+def most_on_device() -> int:
+    """Returns the most fp32 fragments that a learner keeps on its device, beside the model."""
+    return MAX_OUTWARD + MAX_INWARD
+
+
+def most_pinned(overlap: int, span: int = 1) -> int:
+    """Returns the most fp32 fragments that a learner keeps in pinned memory.
+
+    Args:
+        overlap: tau.
+        span: the rounds that one step serves; 1 unless the learner is slower than the fleet.
+    """
+    due = overlap + span
+    uploading = max(due, MAX_STAGED)
+    being_made = 1
+    return due + most_pushes(overlap) + MAX_STAGED + uploading + being_made
+
+
+def most_pushes(overlap: int) -> int:
+    """Returns the most pushes that a learner works on. Each may hold a copy of an earlier step."""
+    return 2 * overlap + 2

@@ -1,0 +1,65 @@
+"""Copies many tensors with few calls."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import torch
+from torch import nn
+
+from decoupled_diloco import kernels
+from learner_client.model.devices import cut_like
+
+_ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
+"""Longer than any tensor. ctypes would otherwise create a type for each length."""
+_MIN_STREAMED: Final = 1 << 18
+"""Elements from which a copy gains by bypassing the cache."""
+
+
+def pack(tensors: Sequence[torch.Tensor], vector: torch.Tensor) -> None:
+    """Copies tensors end to end into a vector."""
+    copy_all(zip(cut_like(vector, tensors), tensors, strict=True))
+
+
+def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+    """Undoes `pack`."""
+    copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
+
+
+def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copies (target, source) pairs, those of like dtypes in one call, which CUDA can fuse."""
+    alike: dict[object, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
+    streamed = []
+    for target, source in pairs:
+        if _is_streamed(target) and _is_streamed(source):
+            streamed.append((_memory_of(source), _memory_of(target), source, target))
+            torch.autograd.graph.increment_version(target)
+            continue
+        targets, sources = alike.setdefault((target.dtype, source.dtype), ([], []))
+        targets.append(target)
+        sources.append(source)
+    # These run back to back, because each evicts the interpreter from the processor's caches.
+    for read, written, *_owners in streamed:
+        kernels.copy(read, written)
+    for targets, sources in alike.values():
+        torch._foreach_copy_(targets, sources)
+
+
+def _is_streamed(tensor: torch.Tensor) -> bool:
+    """Whether `kernels.copy` can copy a tensor, and is faster at it than torch."""
+    return (
+        type(tensor) in (torch.Tensor, nn.Parameter)
+        and tensor.is_cpu
+        and tensor.dtype is torch.float32
+        and tensor.numel() >= _MIN_STREAMED
+        and tensor.is_contiguous()
+        and tensor.data_ptr() % 4 == 0
+        and torch.get_num_threads() == 1  # torch spreads a copy over its threads
+    )
+
+
+def _memory_of(tensor: torch.Tensor) -> memoryview:
+    """Borrows a streamed tensor's memory. ``numpy()`` would forbid resizing its storage forever."""
+    return memoryview(_ANY_BYTES.from_address(tensor.data_ptr()))[: tensor.nbytes]

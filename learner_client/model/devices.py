@@ -1,0 +1,146 @@
+"""Uses any accelerator through PyTorch's generic streams, and copies small values without waiting.
+
+Reading a tensor, as with ``item()``, *drains* its device: the host waits for all queued work, and
+the device then idles until the host has queued more. A step therefore only starts its copies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+
+_POLL_S: Final = 0.002
+
+
+def accelerator_type() -> str | None:
+    """Returns the accelerator that this PyTorch was built for, such as ``cuda``, if any."""
+    try:
+        accelerator = torch.accelerator.current_accelerator()
+    except RuntimeError:  # PyTorch 2.6
+        return None
+    return None if accelerator is None or accelerator.type == "cpu" else accelerator.type
+
+
+@functools.cache
+def has_streams(device: torch.device) -> bool:
+    """Whether copies can overlap a device's work. Not so on the CPU, or with MPS's one stream."""
+    if device.type != accelerator_type():
+        return False
+    return torch.Stream(device).stream_id != torch.Stream(device).stream_id
+
+
+@contextlib.contextmanager
+def using(stream: torch.Stream) -> Iterator[None]:
+    """Queues the block's work on a stream, as ``with stream`` does in newer versions of PyTorch."""
+    with torch.get_device_module(stream.device).device(stream.device_index):
+        before = torch.accelerator.current_stream()
+        torch.accelerator.set_stream(stream)
+        try:
+            yield
+        finally:
+            torch.accelerator.set_stream(before)
+
+
+def is_capturing() -> bool:
+    """Whether this thread's work is being recorded into a graph. It initializes no device."""
+    if (accelerator := accelerator_type()) is None:
+        return False
+    module = torch.get_device_module(accelerator)
+    ask = getattr(module, "is_current_stream_capturing", None)
+    return ask is not None and bool(module.is_initialized() and ask())
+
+
+def pinned_vector(num_elements: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Returns uninitialized pinned memory for copies to or from a device, on any thread.
+
+    PyTorch rounds its size up to a power of two, and never frees it. It reuses the memory of a
+    dropped vector once that vector's copies are over.
+    """
+    # A thread's current device is 0 at first, and pinning would create a context there.
+    with torch.get_device_module(device).device(device.index):
+        return torch.empty(num_elements, dtype=dtype, device="cpu", pin_memory=True)
+
+
+def sleep_until(event: torch.Event) -> None:
+    """Waits for an event on a background thread, where ``synchronize`` would keep a core busy."""
+    while not event.query():
+        time.sleep(_POLL_S)
+
+
+class LateCopy:
+    """The present values of small, dense tensors, on their way to the host.
+
+    Creating it starts one copy for each device and dtype, in the order of the current stream. By
+    the next step boundary they have arrived. Without `has_streams`, a tensor is copied at once.
+
+    Args:
+        tensors: plain tensors of any shapes, dtypes and devices. They may change afterwards.
+
+    Attributes:
+        is_late: whether any of them was not copied at once.
+    """
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._values = values = [x.detach() for x in tensors]
+        self._arrivals: list[tuple[torch.Event, list[int]]] = []
+        for (device, dtype), indices in _alike(values).items():
+            if not has_streams(device):
+                for i in indices:
+                    values[i] = values[i].to("cpu", copy=True).contiguous()
+                continue
+            group = [values[i] for i in indices]
+            vectors = [x.reshape(-1) for x in group]
+            flat = torch.cat(vectors) if len(vectors) > 1 else vectors[0]
+            pinned = pinned_vector(flat.numel(), dtype, device)
+            pinned.copy_(flat, non_blocking=True)
+            for i, part in zip(indices, cut_like(pinned, group), strict=True):
+                values[i] = part
+            arrival = torch.accelerator.current_stream(device).record_event()
+            self._arrivals.append((arrival, indices))
+        self.is_late = bool(self._arrivals)
+
+    def is_ready(self) -> bool:
+        """Whether `result` returns without waiting."""
+        return all(arrival.query() for arrival, _ in self._arrivals)
+
+    def result(self) -> list[Tensor]:
+        """Returns the values in order, each contiguous in its own memory. Waits if it must."""
+        while self._arrivals:
+            arrival, indices = self._arrivals[-1]
+            if not arrival.query():
+                arrival.synchronize()
+            for i in indices:
+                self._values[i] = self._values[i].clone()
+            self._arrivals.pop()
+        return self._values
+
+
+def write_small(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
+    """Copies values from the host into tensors of their shapes; the reverse of a `LateCopy`."""
+    for (device, dtype), indices in _alike(targets).items():
+        group = [targets[i] for i in indices]
+        sources = [values[i] for i in indices]
+        if has_streams(device):
+            pinned = pinned_vector(sum(x.numel() for x in group), dtype, device)
+            torch._foreach_copy_(cut_like(pinned, group), sources)
+            sources = cut_like(pinned.to(device, non_blocking=True), group)
+        torch._foreach_copy_(group, sources)
+
+
+def cut_like(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Returns consecutive views of a vector, in the shapes of some tensors."""
+    parts = vector.split_with_sizes([x.numel() for x in tensors])
+    return [part.view_as(x) for part, x in zip(parts, tensors, strict=True)]
+
+
+def _alike(tensors: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], list[int]]:
+    indices: dict[tuple[torch.device, torch.dtype], list[int]] = {}
+    for index, tensor in enumerate(tensors):
+        indices.setdefault((tensor.device, tensor.dtype), []).append(index)
+    return indices

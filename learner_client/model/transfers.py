@@ -1,0 +1,189 @@
+"""Moves weights between fp32 vectors on the host and whichever devices they are on just now."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decoupled_diloco.layout.in_flight import MAX_STAGED
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.copying import copy_all, pack, unpack
+from learner_client.model.devices import has_streams
+from learner_client.model.side_stream import HostCopy, SideStream
+
+
+class Staged(NamedTuple):
+    """An fp32 vector on the host that is to be written, and its pinned slabs if it has any."""
+
+    vector: Tensor
+    slabs: Sequence[Tensor] = ()
+
+
+class _Run(NamedTuple):
+    """Consecutive tensors on one device, and their part of a vector."""
+
+    tensors: Sequence[Tensor]
+    part: Tensor
+
+
+class _Arrival:
+    """Completes a vector when it is first read, so a copy that is never pulled costs no time."""
+
+    def __init__(self, copies: list[tuple[HostCopy, list[Tensor]]]) -> None:
+        self._copies = copies
+        self._lock = threading.Lock()
+
+    def __call__(self) -> None:
+        with self._lock:
+            for copy, parts in self._copies:
+                copy.read_into(parts)
+            self._copies = []
+
+
+class Transfers:
+    """Gives each accelerator of a model a `SideStream`. Other tensors are copied at once.
+
+    Only `pin` and `stage` may be called beside the training thread.
+
+    Args:
+        parameters: see `follow`.
+    """
+
+    def __init__(self, parameters: Iterable[Tensor] = ()) -> None:
+        self._sides: dict[torch.device, SideStream] = {}
+        self._lock = threading.Lock()
+        self._staged: dict[int, Staged] = {}
+        self._pinning: SideStream | None = None
+        """The stream that took all of the last update, and will probably take the next."""
+        self.follow(parameters)
+
+    @property
+    def has_devices(self) -> bool:
+        """Whether any tensor has been on an accelerator."""
+        return bool(self._sides)
+
+    def follow(self, tensors: Iterable[Tensor]) -> None:
+        """Takes up the devices of tensors, which may have moved."""
+        for device in {x.device for x in tensors if not x.is_cpu}:
+            self._side_of(device)
+
+    def begin_boundary(self) -> None:
+        """Waits for the previous step, which keeps the host at most one step ahead of a device.
+
+        The device has this step's work queued, so it does not idle. A host further ahead would
+        report steps that are not taken yet, and pin the copies of them all.
+        """
+        for side in self._sides.values():
+            side.begin_boundary()
+
+    def end_boundary(self) -> None:
+        """Ends the work for which the next `begin_boundary` waits."""
+        for side in self._sides.values():
+            side.end_boundary()
+
+    def release(self) -> None:
+        """Frees the device memory of the last transfers, without waiting."""
+        for side in self._sides.values():
+            side.release()
+
+    def read(self, tensors: Sequence[Tensor], out: Tensor) -> Callable[[], None] | None:
+        """Copies tensors, as they are now, end to end into an fp32 vector on the host.
+
+        Returns:
+            A function that waits until ``out`` is complete, for any thread; None if it already is.
+        """
+        copies = []
+        for side, runs in self._divide(tensors, out).items():
+            if side is None:
+                for run in runs:
+                    pack(run.tensors, run.part)
+            else:
+                parts = [run.part for run in runs]
+                copies.append((side.to_host(_tensors_in(runs), sum(map(len, parts))), parts))
+        return _Arrival(copies) if copies else None
+
+    def pin(self, vector: Tensor) -> Staged:
+        """Does the host's work for `write` ahead of time."""
+        side = self._pinning
+        return Staged(vector) if side is None else Staged(vector, side.pin([vector]))
+
+    def stage(self, fragment: int, vector: Tensor) -> None:
+        """Pins an update for `take_staged`, if there is room. For one thread."""
+        with self._lock:
+            self._staged.pop(fragment, None)
+            if self._pinning is None or len(self._staged) >= MAX_STAGED:
+                return
+        staged = self.pin(vector)
+        with self._lock:
+            self._staged[fragment] = staged
+
+    def take_staged(self, fragment: int, vector: Tensor) -> Staged:
+        """Returns an update, with its slabs if it was staged."""
+        with self._lock:
+            if fragment in self._staged and self._staged[fragment].vector is vector:
+                return self._staged.pop(fragment)
+        return Staged(vector)
+
+    def write(self, tensors: Sequence[Tensor], staged: Staged) -> None:
+        """Overwrites tensors with consecutive parts of a vector, without waiting for a device."""
+        if not tensors:
+            return
+        divided = self._divide(tensors, staged.vector)
+        self._pinning = next(iter(divided)) if len(divided) == 1 else None
+        if self._pinning is not None and staged.slabs:
+            self._pinning.to_device(staged.slabs, tensors)
+        else:
+            _write_runs(divided)
+
+    def copy(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Copies (target, source) pairs. Sources on the host reach their device in one transfer."""
+        copy_all(pair for pair in pairs if not _is_upload(*pair))
+        if uploads := [pair for pair in pairs if _is_upload(*pair)]:
+            targets, sources = zip(*uploads, strict=True)
+            vector = host_vector(sum(x.numel() for x in sources))
+            pack(sources, vector)
+            _write_runs(self._divide(targets, vector))
+
+    def _divide(
+        self, tensors: Sequence[Tensor], vector: Tensor
+    ) -> dict[SideStream | None, list[_Run]]:
+        """Returns the runs by their stream. Those without one are ready to be used."""
+        divided: dict[SideStream | None, list[_Run]] = {}
+        at = 0
+        for device, found in itertools.groupby(tensors, lambda x: x.device):
+            run = list(found)
+            size = len(vector) if len(run) == len(tensors) else sum(x.numel() for x in run)
+            divided.setdefault(self._side_of(device), []).append(_Run(run, vector[at : at + size]))
+            at += size
+        # An offloading optimizer may still be copying to or from its pinned master weights.
+        if self._sides and any(x.is_pinned() for x in _tensors_in(divided.get(None, ()))):
+            for device in self._sides:
+                torch.accelerator.current_stream(device).synchronize()
+        return divided
+
+    def _side_of(self, device: torch.device) -> SideStream | None:
+        if device not in self._sides and has_streams(device):
+            self._sides[device] = SideStream(device)
+        return self._sides.get(device)
+
+
+def _write_runs(divided: dict[SideStream | None, list[_Run]]) -> None:
+    for side, runs in divided.items():
+        if side is None:
+            for run in runs:
+                unpack(run.part, run.tensors)
+        else:
+            side.to_device(side.pin([run.part for run in runs]), _tensors_in(runs))
+
+
+def _tensors_in(runs: Iterable[_Run]) -> list[Tensor]:
+    return [tensor for run in runs for tensor in run.tensors]
+
+
+def _is_upload(target: Tensor, source: Tensor) -> bool:
+    return source.is_cpu and has_streams(target.device)
