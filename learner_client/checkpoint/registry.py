@@ -25,6 +25,7 @@ from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
+from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, flatten
@@ -35,14 +36,12 @@ from learner_client.checkpoint.training_state import (
     COPY_MARK,
     OBJECT_MARK,
     TrainingState,
-    capture_rng,
-    check_rng,
     model_mismatch,
-    restore_rng,
     tensors_of,
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
+from learner_client.model.device_order import DeviceOrder
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
 from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
@@ -93,7 +92,7 @@ class Registry:
         self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
         self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
         self._copies = WeightCopies(optimizers, weight_copies)
-        self.objects = StatefulObjects(stateful or {}, position, self._optimizers)
+        self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         named = list((stateful or {}).values())
         layers = (x for each in optimizers for x in layers_of(each))
         self._unsaved = {
@@ -205,6 +204,9 @@ class Registry:
 
     # -- shared with an island's ranks -----------------------------------------------------
 
+    def _devices(self) -> DeviceOrder:
+        return DeviceOrder(self._model.parameters())
+
     def _box_of(self, _name: str, tensor: torch.Tensor) -> Box:
         return whole_box(tensor.shape)
 
@@ -232,7 +234,12 @@ class Registry:
         inner = noted(inner, notes_of(inner))
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         return TrainingState(
-            model=model, inner=inner, learner={}, rng=capture_rng(), data={}, extra=extra
+            model=model,
+            inner=inner,
+            learner={},
+            rng=capture_rng(self._devices()),
+            data={},
+            extra=extra,
         )
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
@@ -327,7 +334,7 @@ class Registry:
                 self.objects.restore(extra | weights, is_resized=is_resized, with_data=with_data)
             # An added rank must not repeat another's random numbers.
             if extent == "all" and self._rank < num_ranks:
-                restore_rng(rng)
+                restore_rng(rng, self._devices())
 
         def restore() -> None:
             restore_inner()

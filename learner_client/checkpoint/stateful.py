@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, Protocol, runtime_checkable
 
 import numpy as np
@@ -15,12 +16,15 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.checkpoint.outline import Tensors, flatten, unflatten
+from learner_client.checkpoint.outline import Tensors, flatten, json_from, json_tensor, unflatten
 from learner_client.checkpoint.training_state import OBJECT_MARK
 from learner_client.data.position import DataPosition
+from learner_client.model.device_order import DeviceOrder
 from learner_client.model.subclasses import plain_copy
 
 _GROUPS: Final = "optimizer groups"
+_DEVICES: Final = "devices"
+"""The key of each copied tensor's device. A process without an accelerator writes none."""
 _PEAKS: Final = ("base_lrs", "max_lrs", "eta_min", "min_lrs")
 """The attributes in which schedulers keep rates from the script."""
 _RATE_TOLERANCE: Final = 0.05
@@ -41,6 +45,8 @@ class Stateful(Protocol):
 class StatefulObjects:
     """Named objects. One that fails is left out, so that it does not cost the optimizer state.
 
+    Each tensor returns to the device that it came from, which ``devices`` numbers.
+
     Attributes:
         problems: one sentence for each failure so far.
         rates: notices a learning-rate schedule that was not restored.
@@ -50,7 +56,11 @@ class StatefulObjects:
     """
 
     def __init__(
-        self, given: Mapping[str, Stateful], position: DataPosition, optimizers: Sequence[Optimizer]
+        self,
+        given: Mapping[str, Stateful],
+        position: DataPosition,
+        optimizers: Sequence[Optimizer],
+        devices: Callable[[], DeviceOrder],
     ) -> None:
         if not isinstance(given, Mapping) or not all(
             isinstance(name, str) and name.isidentifier() and isinstance(value, Stateful)
@@ -62,6 +72,7 @@ class StatefulObjects:
                 'in stateful={"scaler": scaler}',
             )
         self._position = position
+        self._devices = devices
         self.rates = RateCheck(optimizers)
         self._options = _ScheduleOptions(given)
         self._objects: dict[str, Stateful] = {
@@ -77,14 +88,18 @@ class StatefulObjects:
         """Returns the live tensors that are resharded like the model, and copies of the rest."""
         weights: Tensors = {}
         copies: Tensors = {}
+        devices: dict[str, torch.device] = {}
         for name, value in self._objects.items():
             try:
                 tensors = flatten(OBJECT_MARK + name, value.state_dict())
                 like_model = {k: x for k, x in tensors.items() if _is_weight(value, k, x)}
                 copies |= {k: plain_copy(x) for k, x in tensors.items() if k not in like_model}
+                devices |= {k: x.device for k, x in tensors.items() if k not in like_model}
                 weights |= like_model
             except Exception as error:  # It is the user's code.
                 self.problems.add(f"the state of {name!r} is not saved: {error}")
+        if (order := self._devices()).is_in_use:
+            copies[_DEVICES] = json_tensor({k: order.number_of(x) for k, x in devices.items()})
         return weights, copies
 
     def weights_among(self, saved: Collection[str]) -> Tensors:
@@ -106,7 +121,8 @@ class StatefulObjects:
             if is_left_out or OBJECT_MARK + name not in tensors:
                 continue
             try:
-                state = self._options.applied(name, unflatten(OBJECT_MARK + name, tensors))
+                own = tensors | self._on_devices(OBJECT_MARK + name, value, tensors)
+                state = self._options.applied(name, unflatten(OBJECT_MARK + name, own))
                 if isinstance(value, LRScheduler):
                     self.rates.load_scheduler(value, state)
                 else:
@@ -121,6 +137,19 @@ class StatefulObjects:
         self.restore(
             {k: x for k, x in tensors.items() if k == OBJECT_MARK + _GROUPS}, is_resized=False
         )
+
+    def _on_devices(self, name: str, owner: Stateful, tensors: Tensors) -> Tensors:
+        """Moves an object's tensors. Without a record, they go where its present ones are."""
+        keys = {key for key in tensors if key.startswith(f"{name}/")}
+        if not keys or not (order := self._devices()).is_in_use:
+            return {}
+        devices = {}
+        if _DEVICES in tensors:
+            devices = {k: order.device_of(x) for k, x in json_from(tensors[_DEVICES]).items()}
+        elif owner is not self._position and not isinstance(owner, DataLoader):
+            with contextlib.suppress(Exception):  # It may have no state before it has loaded one.
+                devices = {k: x.device for k, x in flatten(name, owner.state_dict()).items()}
+        return {key: tensors[key].to(devices[key]) for key in keys & devices.keys()}
 
 
 class _GroupValues:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import random
 import re
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -16,9 +15,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
-import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
@@ -29,11 +27,13 @@ from decoupled_diloco.storage.files import storage_errors, write_atomically
 from decoupled_diloco.values.urls import Url, path_or_url
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.files import write_slices
+from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.outline import Tensors, json_from
 from learner_client.checkpoint.saved_state import check_saved_state
 from learner_client.core.origin import Origin
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io
+from learner_client.model.device_order import DeviceOrder
 from learner_client.model.inner_state import InnerState, copied
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import metadata_for, noted, notes_in, notes_of
@@ -55,7 +55,6 @@ _HEADER_BYTES: Final = 1024
 """The label lies within this many bytes of a file's start. Notes may follow it."""
 _LABEL: Final = re.compile(r'"(origin|global_step)":("(?:[^"\\]|\\.)*")')
 _PARTS: Final = ("model", "inner", "learner", "rng", "data", "extra")
-_MT19937_WORDS: Final = 624
 _SLICE_BYTES: Final = 4 << 20
 
 
@@ -77,7 +76,7 @@ class TrainingState:
         model: parameters and persistent buffers by name. Tied tensors appear once.
         inner: the result of ``InnerState.capture``.
         learner: the result of ``Learner.state_dict``.
-        rng: random generator states of PyTorch (CPU, and CUDA if in use), Python and NumPy.
+        rng: random generator states of PyTorch (CPU, and accelerators if in use), Python and NumPy.
         data: the position in the training data, as named integers.
         extra: the states of further objects, and an island's index of its files.
         other_ranks: completes when an island's other ranks have written their files.
@@ -111,7 +110,7 @@ class TrainingState:
             model=copied(tensors_of(model)),
             inner=inner_state.capture(),
             learner=learner.state_dict(),
-            rng=capture_rng(),
+            rng=capture_rng(DeviceOrder(model.parameters())),
             data=dict(data),
         )
 
@@ -132,7 +131,7 @@ class TrainingState:
         learner.load_state_dict(self.learner)
         for name in targets.keys() & self.model:
             write_values(targets[name], self.model[name])
-        restore_rng(self.rng)
+        restore_rng(self.rng, DeviceOrder(model.parameters()))
 
     def to_dict(self) -> Tensors:
         """Returns one flat dict of tensors, suitable for safetensors."""
@@ -297,53 +296,6 @@ def _check_model(state: Tensors, targets: Tensors) -> None:
                 f"{name} is {given.dtype} {tuple(given.shape)}, in the model {tensor.dtype} "
                 f"{tuple(tensor.shape)}"
             )
-
-
-# -- random generators -----------------------------------------------------------------------
-
-
-def capture_rng() -> Tensors:
-    """Returns the states of this process's global random generators."""
-    _, words, gauss = random.getstate()
-    kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
-    assert kind == "MT19937", kind
-    state = {
-        "torch": torch.get_rng_state(),
-        "python": torch.tensor(words, device="cpu"),
-        "python_gauss": torch.tensor(
-            [] if gauss is None else [gauss], dtype=torch.float64, device="cpu"
-        ),
-        "numpy": torch.tensor([*np.asarray(keys).tolist(), position, has_gauss], device="cpu"),
-        "numpy_gauss": torch.tensor([cached], dtype=torch.float64, device="cpu"),
-    }
-    if torch.cuda.is_available() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        state["cuda"] = torch.cuda.get_rng_state()
-    return state
-
-
-def check_rng(rng: Tensors) -> None:
-    """Raises ``CONFIG_INVALID`` unless generators of each kind accept these states."""
-    try:
-        _load_rng(rng, random.Random(), np.random.RandomState(), torch.Generator())
-    except (KeyError, ValueError, TypeError, IndexError, OverflowError, RuntimeError) as error:
-        raise _invalid(f"the state of a random generator is invalid ({error!r})") from None
-
-
-def restore_rng(rng: Tensors) -> None:
-    """Loads the result of `capture_rng`."""
-    _load_rng(rng, random, np.random, torch.default_generator)
-    if "cuda" in rng and torch.cuda.is_available():
-        torch.cuda.set_rng_state(rng["cuda"])
-
-
-def _load_rng(rng: Tensors, python: Any, numpy: Any, pytorch: torch.Generator) -> None:  # noqa: ANN401
-    gauss = rng["python_gauss"].tolist()
-    python.setstate((3, tuple(rng["python"].tolist()), gauss[0] if gauss else None))
-    *keys, position, has_gauss = rng["numpy"].tolist()
-    if not 0 <= position <= len(keys) == _MT19937_WORDS:  # NumPy would read beyond its state.
-        raise ValueError("NumPy's state has the wrong size or position")
-    numpy.set_state(("MT19937", keys, position, has_gauss, float(rng["numpy_gauss"])))
-    pytorch.set_state(rng["torch"])
 
 
 # -- files -----------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from learner_client.model.parts import Model
 from learner_client.model.placed import PlacedModel, placed
 from learner_client.model.placement import PlacementProvider
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
+from learner_client.model.scalar_probe import ScalarProbe
 from learner_client.model.slots import Forms, Stepped, kind_of
 from learner_client.model.subclasses import decoded, plain_copy, write_values
 from learner_client.model.tensors import local_tensor
@@ -177,9 +178,10 @@ class OptimizerState:
             by_tensor.setdefault(local[name].parameter, []).append(name)
         built: dict[torch.Tensor, Slots] = {}
         writes = []
+        probe = None if "keys" in notes else ScalarProbe()
         for tensor, names in by_tensor.items():
             first, stepped = given[names[0]], local[names[0]]
-            own_forms = forms.get(names[0]) or _released_forms(first, stepped)
+            own_forms = forms.get(names[0]) or _released_forms(first, stepped, probe)
             if stepped.view is None:
                 built[tensor], more = slots.unflatten(first, own_forms, stepped, may_keep=may_keep)
             else:
@@ -355,7 +357,7 @@ def _flat(stepped: Stepped) -> tuple[dict[str, torch.Tensor], Forms]:
         vector = own["old_dirs"][0]
         num_pairs = (_HISTORY_BYTES * vector.numel() + _HISTORY_EXTRA_BYTES) // (2 * vector.nbytes)
         own = {k: x[-num_pairs:] if k in _HISTORY else x for k, x in own.items() if k != "al"}
-    tensors, forms = slots.flatten(own, stepped.parameter)
+    tensors, forms = slots.flatten(own, stepped)
     return {key: _cut(stepped, x) for key, x in tensors.items()}, forms
 
 
@@ -366,10 +368,14 @@ def _cut(stepped: Stepped, tensor: torch.Tensor) -> torch.Tensor:
     return stepped.view.cut(tensor)
 
 
-def _released_forms(tensors: Mapping[str, torch.Tensor], stepped: Stepped) -> Forms:
+def _released_forms(
+    tensors: Mapping[str, torch.Tensor], stepped: Stepped, probe: ScalarProbe | None
+) -> Forms:
     """Returns the forms of a state that has none: releases to 0.3.0 saved only L-BFGS's lists."""
-    length = sum(key.startswith("ro:") for key in tensors)
-    return {key: {"list": length} for key in _HISTORY if isinstance(stepped.optimizer, LBFGS)}
+    if isinstance(stepped.optimizer, LBFGS):
+        length = sum(key.startswith("ro:") for key in tensors)
+        return {key: {"list": length} for key in _HISTORY}
+    return {} if probe is None else probe.forms(tensors, stepped)
 
 
 def _root(key: str) -> str:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.device_order import DeviceOrder
 from learner_client.model.optimizers import Slots
 from learner_client.model.tensors import local_tensor
 from learner_client.model.views import View
@@ -34,7 +35,7 @@ class Stepped(NamedTuple):
     view: View | None = None
 
 
-def flatten(slots: Slots, parameter: Tensor) -> tuple[dict[str, Tensor], Forms]:
+def flatten(slots: Slots, stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
     """Returns the tensors, which are not copied, and the forms.
 
     Raises:
@@ -47,7 +48,7 @@ def flatten(slots: Slots, parameter: Tensor) -> tuple[dict[str, Tensor], Forms]:
         if isinstance(value, Tensor | int | float):
             dtype = next((x for kind, x in _NUMBERS.items() if isinstance(value, kind)), None)
             tensors[key] = torch.tensor(value, dtype=dtype, device="cpu") if dtype else value  # type: ignore[assignment]
-            if form := _form_of(tensors[key], parameter, key, is_number=dtype is not None):
+            if form := _form_of(tensors[key], stepped, key, is_number=dtype is not None):
                 forms[key] = form
         elif value is None or isinstance(value, str):
             forms[key] = {"value": value}
@@ -90,9 +91,8 @@ def unflatten(
     Returns:
         The slots, and each of their tensors with the values that are still to be written into it.
     """
-    optimizer, group, parameter, _ = stepped
-    steps_on_device = group.get("fused") or group.get("capturable")
-    live, live_forms = flatten(optimizer.state.get(parameter, {}), parameter)
+    optimizer, _, parameter, _ = stepped
+    live, live_forms = flatten(optimizer.state.get(parameter, {}), stepped)
     writes = []
 
     def build(key: str) -> object:
@@ -107,12 +107,10 @@ def unflatten(
             case {"dict": names}:
                 return {name: build(f"{key}:{index}") for index, name in enumerate(names)}
         values, target = tensors[key], live.get(key)
-        if form.get("number", _seems_number(values, parameter)):
+        if form.get("number", seems_number(values, parameter)):
             return values.item()
         if target is None or kind_of(target) != kind_of(values):
-            is_on_host = not steps_on_device and (key == "step" or "host" in form)
-            device = torch.device("cpu") if is_on_host else parameter.device
-            target = _blank(values, parameter, form, device)
+            target = _blank(values, parameter, form, _device_for(key, form, stepped))
             # torchao's low-bit optimizers keep a tensor subclass, which only they can create.
             if hasattr(optimizer, "_new_buffer") and values.ndim:
                 target = optimizer._new_buffer(parameter, key == "exp_avg")
@@ -139,7 +137,7 @@ def unflatten_views(
         zero = whole[key].new_zeros(())
         whole[key] = zero.expand(local_tensor(stepped.parameter).shape)
     built, writes = unflatten(whole, forms, stepped, may_keep=False)
-    targets, _ = flatten(built, stepped.parameter)
+    targets, _ = flatten(built, stepped)
     for (*_, view), own in states:
         assert view is not None
         writes += [(view.cut(targets[key]), own[key]) for key in cut_keys & own.keys()]
@@ -151,16 +149,34 @@ def kind_of(tensor: Tensor) -> tuple[tuple[int, ...], torch.dtype]:
     return tuple(local_tensor(tensor).shape), tensor.dtype
 
 
-def _seems_number(values: Tensor, parameter: Tensor) -> bool:
+def seems_number(values: Tensor, parameter: Tensor) -> bool:
+    """Whether a saved value without a form returns as a Python number."""
     return not values.ndim and values.dtype in _NUMBERS.values() and values.dtype != parameter.dtype
 
 
-def _form_of(value: Tensor, parameter: Tensor, key: str, *, is_number: bool) -> dict[str, Any]:
+def _device_for(key: str, form: Mapping[str, Any], stepped: Stepped) -> torch.device:
+    _, group, parameter, _ = stepped
+    match form:
+        case {"device": "parameter"}:
+            return parameter.device
+        case {"device": number}:
+            return DeviceOrder([parameter]).device_of(number)
+    # These options may change at a restart, and then move PyTorch's own scalars.
+    steps_on_device = group.get("fused") or group.get("capturable")
+    is_on_host = not steps_on_device and (key == "step" or "host" in form)
+    return torch.device("cpu") if is_on_host else parameter.device
+
+
+def _form_of(value: Tensor, stepped: Stepped, key: str, *, is_number: bool) -> dict[str, Any]:
+    parameter = stepped.parameter
     form: dict[str, Any] = {}
-    if is_number != _seems_number(value, parameter):
+    if is_number != seems_number(value, parameter):
         form["number"] = is_number
     if value.is_cpu and not parameter.is_cpu and not is_number and key != "step":
         form["host"] = True
+    if not is_number and (device := value.device) != _device_for(key, form, stepped):
+        is_beside = device == parameter.device
+        form["device"] = "parameter" if is_beside else DeviceOrder([parameter]).number_of(device)
     ours, theirs = (getattr(x, "placements", None) for x in (value, parameter))
     if theirs is not None and ours is None and value.ndim:
         form["plain"] = True

@@ -1,0 +1,96 @@
+"""Finds out which scalars of an optimizer's state are tensors, for a state that does not say.
+
+Releases up to 0.3.0 saved a Python number and a scalar tensor alike, and told them apart by
+stepping a copy of the optimizer. Only such a state is probed here, and the copy cannot communicate.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+from collections import OrderedDict, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from learner_client.model import slots
+from learner_client.model.slots import Forms, Stepped
+from learner_client.model.tensors import local_tensor
+
+_LOG: Final = logging.getLogger("learner_client")
+
+
+class ScalarProbe:
+    """Probes once for each parameter group and set of keys. Use a new one for each restore."""
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[int, frozenset[str]], Forms] = {}
+
+    def forms(self, saved: Mapping[str, Tensor], stepped: Stepped) -> Forms:
+        """Returns the forms of one parameter's saved scalars that would pass for numbers."""
+        optimizer, group, parameter, _ = stepped
+        unclear = frozenset(key for key, x in saved.items() if slots.seems_number(x, parameter))
+        if not unclear or optimizer.state.get(parameter):  # A live state shows its forms.
+            return {}
+        if (id(group), unclear) not in self._found:
+            tensors, forms = _first_state(stepped)
+            self._found[id(group), unclear] = {key: forms[key] for key in unclear & forms.keys()}
+            if unknown := sorted(unclear - tensors.keys()):
+                _LOG.warning(
+                    "the saved state does not say whether %s keeps %s as a number or a tensor, so "
+                    'it returns as a number; if the step fails, start once with recover="params"',
+                    type(optimizer).__name__,
+                    unknown[0],
+                )
+        return self._found[id(group), unclear]
+
+
+class _NoCollectives(TorchDispatchMode):
+    """Ends the step at its first collective, for which no other rank would be ready."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
+        if "c10d" in func.namespace:
+            raise RuntimeError("a probe does not communicate")
+        return func(*args, **(kwargs or {}))
+
+
+def _first_state(stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
+    """Returns the state that a step creates for a blank parameter, as far as that step gets."""
+    blank = nn.Parameter(torch.zeros_like(local_tensor(stepped.parameter)))
+    blank.grad = torch.zeros_like(blank)
+    state = defaultdict[Tensor, Any](dict)
+    # It is the user's code, called in a way that it may not expect.
+    with contextlib.suppress(Exception), _NoCollectives():  # type: ignore[no-untyped-call]
+        twin = object.__new__(type(stepped.optimizer))
+        vars(twin).update(_detached(vars(stepped.optimizer)))
+        vars(twin).pop("step", None)  # A scheduler binds one there, which steps the original.
+        twin._optimizer_step_pre_hooks = OrderedDict()
+        twin._optimizer_step_post_hooks = OrderedDict()
+        twin.state = state
+        twin.param_groups = [_detached(stepped.group) | {"params": [blank]}]
+        twin.step()
+    return slots.flatten(state[blank], stepped._replace(parameter=blank))
+
+
+def _detached(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values through which a step cannot change the training."""
+    found = {}
+    for name, value in values.items():
+        if isinstance(value, Tensor):
+            found[name] = value.clone()
+        elif not _refers_to_training(value):
+            found[name] = copy.copy(value) if isinstance(value, list | dict | set) else value
+    return found
+
+
+def _refers_to_training(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return any(map(_refers_to_training, (*value.keys(), *value.values())))
+    if isinstance(value, Sequence | set) and not isinstance(value, str | bytes):
+        return any(map(_refers_to_training, value))
+    return isinstance(value, Tensor | Optimizer | nn.Module)
