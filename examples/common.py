@@ -40,13 +40,15 @@ class ByteModel(nn.Module):
         return F.cross_entropy(logits.flatten(0, 1), batch[:, 1:].flatten())
 
 
-def train_step(model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor) -> float:
+def train_step(
+    model: nn.Module, optimizer: torch.optim.Optimizer, batch: torch.Tensor
+) -> torch.Tensor:
     """Runs one optimizer step and returns its loss."""
     loss = model(batch)
     loss.backward()
     optimizer.step()
     optimizer.zero_grad()
-    return loss.item()
+    return loss.detach()
 
 
 def text_files(folder: Path, number: int = 8) -> list[str]:

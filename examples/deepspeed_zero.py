@@ -42,11 +42,11 @@ with Island(engine) as island:
     chance = torch.Generator().manual_seed(island.seed())
     while not (island.finished or island.draining):
         batch = own[torch.randint(len(own), (BATCH,), generator=chance)]
-        loss = engine(batch.to(engine.device))
+        loss = engine(batch.to(engine.device, non_blocking=True))
         engine.backward(loss)
         engine.step()
         if engine.was_step_applied():
-            island.step(num_tokens=ACCUMULATED * BATCH * CONTEXT, loss=loss.item())
+            island.step(num_tokens=ACCUMULATED * BATCH * CONTEXT, loss=loss)
     island.adopt_published()
 
 with torch.no_grad():

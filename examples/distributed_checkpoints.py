@@ -67,7 +67,7 @@ def train(address: str, learner_id: str, output: Path) -> None:
                 total += loss.detach()
             torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
-            learner.step(num_tokens=MICROBATCHES * BATCH * CONTEXT, loss=total.item())
+            learner.step(num_tokens=MICROBATCHES * BATCH * CONTEXT, loss=total)
             if learner.local_step % CHECKPOINT_EVERY == 0:
                 folder = output / f"step-{learner.local_step:09}{ranks}"
                 save_checkpoint(folder, model, optimizer, **states)

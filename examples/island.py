@@ -75,12 +75,13 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
         own = samples[index::count]
         chance = torch.Generator().manual_seed(island.local_step * count + index)
         while not (island.finished or island.draining):
-            batch = own[torch.randint(len(own), (BATCH,), generator=chance)].to(device).long()
+            batch = own[torch.randint(len(own), (BATCH,), generator=chance)]
+            batch = batch.to(device, non_blocking=True).long()
             loss = F.cross_entropy(model(batch[:, :-1]), batch[:, -1])
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            island.step(num_tokens=BATCH, loss=loss.item())
+            island.step(num_tokens=BATCH, loss=loss)
             if island.rank == 0 and island.local_step % 50 == 0:
                 log.info("global step %d, loss %.3f", island.global_step, loss.item())
             time.sleep(args.pause)

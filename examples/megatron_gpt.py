@@ -79,30 +79,30 @@ def wrap(chunk: GPTModel, **settings: object) -> DistributedDataParallel:
 
 def run_batches(
     model: Sequence[torch.nn.Module], batches: torch.Tensor, *, forward_only: bool = False
-) -> float | None:
+) -> torch.Tensor | None:
     """Runs micro-batches of shape (count, size, LENGTH + 1). Only the last stage gets the loss."""
 
     def forward(data: Iterator[torch.Tensor], chunk: torch.nn.Module) -> tuple[object, ...]:
         tokens = next(data)
         positions = torch.arange(LENGTH, device=tokens.device).expand(len(tokens), -1)
         output = chunk(tokens[:, :-1], positions, None, labels=tokens[:, 1:])
-        return output, lambda losses: (losses.mean(), {"loss": losses.mean().item()})
+        return output, lambda losses: (losses.mean(), {"loss": losses.detach().mean()})
 
     results = get_forward_backward_func()(
         forward_step_func=forward,
-        data_iterator=[iter(batches.cuda()) for _ in model],
+        data_iterator=[iter(batches.cuda(non_blocking=True)) for _ in model],
         model=list(model),
         num_microbatches=len(batches),
         seq_length=LENGTH,
         micro_batch_size=batches.shape[1],
         forward_only=forward_only,
     )
-    return sum(x["loss"] for x in results) / len(results) if results else None
+    return torch.stack([x["loss"] for x in results]).mean() if results else None
 
 
 def train_step(
     model: Sequence[DistributedDataParallel], optimizer: MegatronOptimizer, batches: torch.Tensor
-) -> float | None:
+) -> torch.Tensor | None:
     """Takes one optimizer step."""
     for chunk in model:
         chunk.zero_grad_buffer()

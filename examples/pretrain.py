@@ -106,11 +106,12 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
     with Island(model, optimizer, tokens_per_step=args.batch * args.length, **options) as island:
         index, count = island.rank_shard
         sampler = DistributedSampler(training, count, index, seed=args.seed)
-        loader = DataLoader(training, args.batch, sampler=sampler, drop_last=True)
+        pin = device.type != "cpu"
+        loader = DataLoader(training, args.batch, sampler=sampler, drop_last=True, pin_memory=pin)
         for batch in island.batches(loader):
             for group in optimizer.param_groups:
                 group["lr"] = args.lr * schedule(island.progress)
-            loss = model(batch.to(device).long())
+            loss = model(batch.to(device, non_blocking=True).long())
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             island.record_loss(loss)

@@ -46,7 +46,7 @@ def examine_island(nodes: Nodes, device: str, wait_s: float) -> list[Finding]:
         wait_s: seconds to wait for another node.
     """
     try:
-        kind = resolve_device(device).type
+        kind = "cuda" if resolve_device(device).type == "cuda" else "cpu"
         with closing(Meeting(nodes, wait_s)) as meeting:
             return list(check_group(meeting, kind))
     except DilocoError as error:

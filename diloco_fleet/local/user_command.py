@@ -129,7 +129,7 @@ def gpu_variables(
     from learner_client.train.device import resolve_device
 
     device = resolve_device(fleet.device)
-    if device.type == "cpu":
+    if device.type != "cuda":
         return [{}] * num_learners
     count = torch.cuda.device_count()
     listed = environ.get(_VISIBLE_GPUS)

@@ -6,14 +6,17 @@ import contextlib
 import importlib.util
 import logging
 import os
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from decoupled_diloco.errors import Reason, UsageError
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from learner_client import Island, Learner
 
 _LOG = logging.getLogger(__name__)
@@ -70,9 +73,12 @@ class Trackers:
     def __init__(
         self, learner: Learner | Island, kinds: Collection[str], *, folder: Path, name: str
     ) -> None:
+        from learner_client.step.readings import LateNumber  # The launcher has no need of torch.
+
         check_trackers(kinds)
         self._learner = learner
         self._figures = Figures(learner)
+        self._numbers = defaultdict[str, LateNumber](LateNumber)
         with contextlib.ExitStack() as stack:
             self._writers = {
                 kind: stack.enter_context(_OPENERS[kind](folder, learner.settings.run_id, name))
@@ -80,11 +86,17 @@ class Trackers:
             }
             self._open = stack.pop_all()
 
-    def log(self, **values: float) -> None:
-        """Queues one point of every curve, with ``values`` as ``train/<key>``. Call it per step."""
+    def log(self, **values: float | Tensor) -> None:
+        """Queues one point of every curve, with ``values`` as ``train/<key>``. Call it per step.
+
+        A tensor on a GPU is read and logged by the next call, so that the GPU does not idle.
+        """
         if not self._writers:
             return
-        point = {f"train/{key}": value for key, value in values.items()} | self._figures.read()
+        late = {*self._numbers, *(k for k, x in values.items() if not getattr(x, "is_cpu", True))}
+        known: dict[str, Any] = values | {k: self._numbers[k].read(values.get(k)) for k in late}
+        point = {f"train/{key}": x for key, x in known.items() if x is not None}
+        point |= self._figures.read()
         for kind, write in list(self._writers.items()):
             try:
                 write(point, self._learner.local_step)

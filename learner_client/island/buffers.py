@@ -33,7 +33,8 @@ class IslandBuffers(ModuleBuffers):
             name: by_rank[rank][name] for name, rank in self._owners.items() if rank != ROOT_RANK
         }
         ranks.orders["buffers"] = lambda num_bytes: self._broadcast(bytearray(num_bytes))
-        ranks.orders["gather buffers"] = self._gather
+        ranks.orders["copy buffers"] = self._start_own_copy
+        ranks.orders["gather buffers"] = lambda: self._gather(ModuleBuffers._finish_copy(self))
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers on all ranks that hold them."""
@@ -44,18 +45,28 @@ class IslandBuffers(ModuleBuffers):
     def _sizes(self) -> dict[str, int | None]:
         return super()._sizes() | self._remote_sizes
 
-    def _copy(self, names: Collection[str]) -> dict[str, torch.Tensor]:
-        copies = super()._copy([name for name in names if name not in self._remote_sizes])
-        if remote := [name for name in names if name in self._remote_sizes]:
-            with self._ranks.order("gather buffers", remote):
-                copies |= self._gather(remote)
+    def _start_copy(self, names: Collection[str]) -> None:
+        if not self._remote_sizes:
+            self._start_own_copy(names)
+            return
+        with self._ranks.order("copy buffers", list(names)):
+            self._start_own_copy(names)
+
+    def _start_own_copy(self, names: Collection[str]) -> None:
+        rank = self._ranks.rank
+        super()._start_copy([name for name in names if self._owners.get(name, ROOT_RANK) == rank])
+
+    def _finish_copy(self) -> dict[str, torch.Tensor]:
+        copies = super()._finish_copy()
+        if self._remote_sizes:
+            with self._ranks.order("gather buffers"):
+                copies |= self._gather({})
         return copies
 
-    def _gather(self, names: Collection[str]) -> dict[str, torch.Tensor]:
+    def _gather(self, own: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Sends buffers from their owners to rank 0, and returns them there."""
         ranks = self._ranks
         copies: dict[str, torch.Tensor] = {}
-        own = super()._copy([name for name in names if self._owners[name] == ranks.rank])
         payload = bytearray(safetensors.torch.save(own) if own else b"")
         sizes = ranks.share(len(payload))
         with reaching_ranks():

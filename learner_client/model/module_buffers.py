@@ -17,6 +17,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.buffer_sets import MAX_PAYLOAD_BYTES
 from learner_client.core.prefixes import KNOWN_PREFIXES
 from learner_client.errors import some_of
+from learner_client.model.devices import LateCopy, has_streams, write_small
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor
 
@@ -53,6 +54,7 @@ class ModuleBuffers:
     def __init__(self, module: nn.Module) -> None:
         self.module = module
         self.merged: tuple[str, ...] = ()
+        self._started: tuple[list[str], LateCopy] | None = None
 
     def __bool__(self) -> bool:
         """Whether the model has any persistent buffers."""
@@ -80,19 +82,33 @@ class ModuleBuffers:
                 'state as frozen parameters, and pass frozen_weights="shared"',
             )
 
-    def read(self) -> tuple[dict[str, torch.Tensor], list[str]]:
+    def read_ahead(self) -> bool:
+        """On a GPU, starts the copy for a `read` at the next step. Returns whether it did."""
+        tensors = (*self.module.buffers(), *itertools.islice(self.module.parameters(), 1))
+        if is_late := any(has_streams(x.device) for x in tensors):
+            self._start_copy(self._shared(self._sizes()))
+        return is_late
+
+    def read(self, *, was_started: bool = False) -> tuple[dict[str, torch.Tensor], list[str]]:
         """Returns copies on the CPU by name, and the names of those that cannot be shared.
 
         Those are the sharded, sparse or uninitialized ones, dtypes that safetensors lacks, and the
         largest ones where all together exceed ``MAX_PAYLOAD_BYTES``.
+
+        Args:
+            was_started: whether to take the copy of `read_ahead`, unless a write has outdated it.
         """
         sizes = self._sizes()
-        copies = self._copy(self._shared(sizes))
+        if not was_started or self._started is None:
+            self._start_copy(self._shared(sizes))
+        copies = self._finish_copy()
         return copies, [name for name in sizes if name not in copies]
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers of these names in place; those that do not fit are reported."""
         buffers, unfit = persistent_buffers(self.module), []
+        self._started = None
+        targets, sources = [], []
         for name, values in tensors.items():
             buffer = buffers.get(name)
             if buffer is None or not _is_plain(buffer) or buffer.shape != values.shape:
@@ -104,7 +120,9 @@ class ModuleBuffers:
                 if not torch.equal(buffer, moved := values.to(buffer, copy=True)):
                     buffer.data = moved
             else:
-                local_tensor(buffer).copy_(values)
+                targets.append(local_tensor(buffer))
+                sources.append(values)
+        write_small(targets, sources)
         if unfit:
             _LOG.warning(
                 "the run's buffers %s are missing from this model or have another shape here; "
@@ -117,13 +135,16 @@ class ModuleBuffers:
         buffers = persistent_buffers(self.module).items()
         return {name: buffer.nbytes if _is_plain(buffer) else None for name, buffer in buffers}
 
-    def _copy(self, names: Collection[str]) -> dict[str, torch.Tensor]:
-        buffers, layout = persistent_buffers(self.module), torch.contiguous_format
-        return {
-            name: local_tensor(buffers[name]).to("cpu", copy=True, memory_format=layout)
-            for name in names
-            if name in buffers
-        }
+    def _start_copy(self, names: Collection[str]) -> None:
+        buffers = persistent_buffers(self.module)
+        held = [name for name in names if name in buffers]
+        self._started = held, LateCopy(local_tensor(buffers[name]) for name in held)
+
+    def _finish_copy(self) -> dict[str, torch.Tensor]:
+        assert self._started is not None, "started"
+        names, copy = self._started
+        self._started = None
+        return dict(zip(names, copy.result(), strict=True))
 
     def _shared(self, sizes: Mapping[str, int | None]) -> list[str]:
         """Returns the names that fit into a set: the merged ones, and then the smallest."""

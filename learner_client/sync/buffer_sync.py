@@ -93,6 +93,7 @@ class BufferSync:
         self._sound: Tensors = {}
         self._omitted: list[str] = []
         self._has_trained = False
+        self._is_reading_ahead = False
         self._full_sync = 0
         self._merged = () if buffers is None else buffers.merged
         self._num_tokens = 0
@@ -149,7 +150,12 @@ class BufferSync:
             review, self._review = self._review, None
             if review.exception() is None:
                 self._take(review.result())
-        if (full_sync := self._current_full_sync()) != self._full_sync:
+        is_due = (full_sync := self._current_full_sync()) != self._full_sync
+        # On a GPU, one step starts the copy, and the next one offers it.
+        self._is_reading_ahead = (
+            is_due and not self._is_reading_ahead and self._buffers.read_ahead()
+        )
+        if is_due and not self._is_reading_ahead:
             self._full_sync = full_sync
             if tensors := self._offer(self._exchange.core.global_step, is_last=False):
                 self._ask_for_review(tensors)
@@ -204,7 +210,7 @@ class BufferSync:
 
     def _offer(self, global_step: int, *, is_last: bool) -> Tensors | None:
         """Queues an offer, and returns its tensors."""
-        tensors = self._copy_if_sound() if self._has_trained else None
+        tensors = self._copy_if_sound(was_started=not is_last) if self._has_trained else None
         weight = max(self._num_tokens, 1) if self._merged and tensors else 0
         self._has_trained, self._num_tokens = False, 0
         if tensors is not None or is_last:
@@ -247,9 +253,9 @@ class BufferSync:
     def _spoiled(self, tensors: Tensors) -> list[str]:
         return newly_non_finite(float_arrays(tensors), float_arrays(self._sound))
 
-    def _copy_if_sound(self) -> Tensors | None:
+    def _copy_if_sound(self, *, was_started: bool) -> Tensors | None:
         assert self._buffers is not None, "only a model with buffers makes offers"
-        tensors = self._read(self._buffers)
+        tensors = self._read(self._buffers, was_started=was_started)
         if names := self._spoiled(tensors):
             self._warn_once(
                 "non-finite",
@@ -260,8 +266,8 @@ class BufferSync:
         self._sound = tensors
         return tensors
 
-    def _read(self, buffers: ModuleBuffers) -> Tensors:
-        tensors, self._omitted = buffers.read()
+    def _read(self, buffers: ModuleBuffers, *, was_started: bool = False) -> Tensors:
+        tensors, self._omitted = buffers.read(was_started=was_started)
         if self._omitted:
             self._warn_once(
                 "omitted",

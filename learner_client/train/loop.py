@@ -17,8 +17,9 @@ from learner_client.integrations.trackers import Trackers, check_trackers
 from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
+from learner_client.step.readings import LateNumber
 from learner_client.train.data import LeasedBatches
-from learner_client.train.device import resolve_device
+from learner_client.train.device import resolve_device, upload
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import learning_rate_at
@@ -89,6 +90,7 @@ class Trainer:
         self._inner_state = OptimizerState(self._model, self._optimizer)
         run = setup.run
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
+        self._is_taken = LateNumber()
         self._num_skipped = 0
 
     def run(self) -> int:
@@ -171,16 +173,18 @@ class Trainer:
 
         return next_batch
 
-    def _inner_step(self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor) -> float:
+    def _inner_step(
+        self, learner: Learner, inputs: torch.Tensor, targets: torch.Tensor
+    ) -> float | torch.Tensor:
         """One step of the inner optimizer; returns the loss in nats per token."""
         trainer = self._setup.trainer
         position = self._clock.read(learner.global_step)
         if self._setup.run.total_tokens and learner.settings.has_end:
             position = learner.progress * trainer.total_global_steps
         rate = learning_rate_at(position, trainer)
-        batch = inputs.to(self._device), targets.to(self._device)
+        batch = upload(inputs, self._device), upload(targets, self._device)
         loss, is_taken = inner_step(self._model, self._optimizer, batch, rate, trainer)
-        if not is_taken:
+        if self._is_taken.read(is_taken) == 0:
             self._skipped()
         return loss
 

@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import AdamW, Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.devices import has_streams
 from learner_client.train.device import compute_precision
 from learner_client.train.hf_model import HFModel
 from learner_client.train.layers import Attention, Expert, SwiGLU
@@ -102,14 +103,14 @@ def inner_step(
     batch: tuple[torch.Tensor, torch.Tensor],
     learning_rate: float,
     settings: TrainSettings,
-) -> tuple[float, bool]:
+) -> tuple[float | torch.Tensor, bool | torch.Tensor]:
     """One inner step on inputs and targets (see ``data.batch_of``) on the model's device.
 
     The load of experts is balanced within this batch, never across learners (paper section 5.5).
 
     Returns:
         The loss in nats per token, without the load-balancing loss, and whether the step was taken.
-        It is skipped if the gradient is not finite.
+        It is skipped if the gradient is not finite. With AdamW on a GPU, both are tensors there.
     """
     inputs, targets = batch
     set_learning_rate(optimizer, learning_rate)
@@ -121,6 +122,12 @@ def inner_step(
     optimizer.zero_grad(set_to_none=True)
     objective.backward()  # type: ignore[no-untyped-call]
     norm = torch.nn.utils.clip_grad_norm_(model.parameters(), settings.gradient_clip or math.inf)
+    if has_streams(norm.device) and isinstance(optimizer, UncompiledAdamW):
+        # As under a GradScaler, the fused kernel skips the step, so the host need not wait.
+        is_taken = norm.isfinite()
+        vars(optimizer)["found_inf"] = (~is_taken).float()
+        optimizer.step()
+        return loss.detach(), is_taken
     is_finite = bool(torch.isfinite(norm))
     if is_finite:
         optimizer.step()

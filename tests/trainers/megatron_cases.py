@@ -43,9 +43,9 @@ def batches(seed: int) -> torch.Tensor:
     return gpt.draw(TEXT, torch.Generator().manual_seed(seed))
 
 
-def shared(loss: float | None) -> float:
+def shared(loss: torch.Tensor | None) -> float:
     """Gives every rank the last stage's loss."""
-    dist.all_reduce(found := torch.tensor(loss or 0.0), dist.ReduceOp.MAX)
+    dist.all_reduce(found := torch.tensor(float(loss or 0.0)), dist.ReduceOp.MAX)
     return found.item()
 
 
