@@ -6,7 +6,6 @@ import copy
 import dataclasses
 import pickle
 import sys
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,6 +13,7 @@ from torch import nn
 
 from learner_client.core.openings import OPENING_STEPS
 from learner_client.data.position import DataPosition
+from learner_client.model.devices import LateCopy
 from learner_client.step import fingerprints
 from learner_client.step.probe import LoopProbe
 
@@ -102,13 +102,14 @@ def test_inputs_that_cannot_be_read_are_passed_over():
 
 
 def test_a_copy_from_a_gpu_is_read_only_once_it_has_arrived(monkeypatch):
-    expected, event = opening_of(draws(0)), SimpleNamespace(query=lambda: False)
-    monkeypatch.setattr(fingerprints, "_sample_of", lambda x: fingerprints._Sample(x, event))
+    expected = opening_of(draws(0))
+    monkeypatch.setattr(fingerprints, "_sample_of", lambda x: LateCopy([x]))
+    monkeypatch.setattr(LateCopy, "is_ready", lambda _: False)
     probe = probe_of(model := Net())
     for batch in draws(0):
         model(batch)
         assert end_step(probe).opening is None
-    event.query = lambda: True
+    monkeypatch.setattr(LateCopy, "is_ready", lambda _: True)
     assert end_step(probe).opening == expected
 
 
