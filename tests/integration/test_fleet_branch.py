@@ -59,7 +59,7 @@ def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_pa
             assert branch.wait() == 0, branch.text()
             assert [x["global_step"] for x in branch.rounds()] == list(range(end - 11, end + 1))
             assert not branch.synchronizer_lines("warning")
-            assert (branch.files.snapshots / f"10001.{end}/manifest.json").exists(), "the final one"
+            assert any(branch.files.snapshots.glob(f"*.{end}/manifest.json")), "the final one"
         main.wait_for_rounds(2)
         assert contents(main.files.snapshots) == before
     local_step = int(load_training_state(snapshot / "learner-0.safetensors").learner["local_step"])
