@@ -17,6 +17,7 @@ pytest_plugins = [
     "tests.support.file_times",
     "tests.support.forking.plugin",
     "tests.support.temporary_files",
+    "tests.support.devices",
 ]
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -1,0 +1,73 @@
+// Registers the device with PyTorch, and exports the functions that Python calls.
+//
+// This is the only translation unit, because parsing PyTorch's headers takes most of the build.
+#include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <torch/library.h>
+
+#include "backend.h"
+#include "collectives.h"
+#include "copies.h"
+
+namespace standin {
+static void register_operators() {
+  using torch::CppFunction, torch::Library;
+  auto& aten = *new Library(Library::IMPL, "aten", dispatch_key, __FILE__, __LINE__);
+  auto& c10d = *new Library(Library::IMPL, "c10d", DispatchKey::BackendSelect, __FILE__, __LINE__);
+  aten.impl("empty.memory_format", TORCH_FN(empty));
+  aten.impl("empty_strided", TORCH_FN(empty_strided));
+  aten.impl("copy_", TORCH_FN(copy));
+  aten.impl("_foreach_copy_", TORCH_FN(foreach_copy));
+  aten.impl("record_stream", TORCH_FN(record_stream));
+  auto& dispatcher = c10::Dispatcher::singleton();
+  for (auto& each : dispatcher.getAllOpNames()) {
+    auto op = dispatcher.findSchema(each);
+    if (!op || !op->hasKernelForDispatchKey(DispatchKey::CPU)) continue;
+    std::string name = c10::toString(each);
+    if (name.starts_with("c10d::")) {
+      c10d.impl(name.c_str(), CppFunction::makeFromBoxedFunction<communicate>());
+    } else if (name.starts_with("aten::") && !op->hasKernelForDispatchKey(dispatch_key)) {
+      aten.impl(name.c_str(), only_reshapes(*op) ? CppFunction::makeFromBoxedFunction<reshape>()
+                                                 : CppFunction::makeFromBoxedFunction<compute>());
+    }
+  }
+}
+
+extern "C" void install(bool is_cuda, int count, Numbers* shared_numbers, Listener listener) {
+  device_type = is_cuda ? c10::kCUDA : c10::kPrivateUse1;
+  dispatch_key = is_cuda ? DispatchKey::CUDA : DispatchKey::PrivateUse1;
+  num_devices = count;
+  numbers = shared_numbers;
+  notify = listener;
+  c10::impl::registerDeviceGuard(device_type, new Guard);
+  c10::SetAllocator(device_type, &device_allocator);
+  if (is_cuda) {
+    // PyTorch has already made its "no CUDA" hooks, so ours are built in their place.
+    static_assert(sizeof(Hooks<at::CUDAHooksInterface>) == sizeof(at::CUDAHooksInterface));
+    new ((void*)&at::detail::getCUDAHooks()) Hooks<at::CUDAHooksInterface>;
+  } else {
+    at::RegisterPrivateUse1HooksInterface(new Hooks<at::PrivateUse1HooksInterface>);
+  }
+  register_operators();
+}
+
+// Python keeps the generator alive.
+extern "C" void set_default_generator(Generator* x) { default_generators[x->device().index()] = x; }
+
+// An exception cannot pass through ctypes, so a broken device raises at the next operator.
+extern "C" void busy(double seconds) {
+  if (!numbers->is_broken) launch(current_stream(Device(device_type)), {}, "busy", seconds);
+}
+
+// Returns false if the device is out of memory.
+extern "C" bool resize_storage(c10::StorageImpl* storage, size_t size) try {
+  c10::DeviceGuard guard(storage->device());
+  c10::DataPtr data = device_allocator.allocate(size);
+  if (size_t kept = std::min(size, storage->nbytes())) memcpy(data.get(), storage->data(), kept);
+  storage->set_data_ptr_noswap(std::move(data));
+  storage->set_nbytes(size);
+  return true;
+} catch (const c10::OutOfMemoryError&) {
+  return false;
+}
+}  // namespace standin
