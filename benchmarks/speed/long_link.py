@@ -20,6 +20,9 @@ from benchmarks.speed.wire_stubs import LIMIT_S, PATIENT, until
 from decoupled_diloco.codecs import Payload, Stager
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import tune_allocator
+from decoupled_diloco.rpc.extra_connections import (
+    DIRECT,
+)
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from diloco_fleet.chaos.network.proxy import Proxies, Way
@@ -115,7 +118,7 @@ class Client:
             )
         )
         began = time.perf_counter()
-        answer = await send(self._up, header, payload, 0, may_stripe=True)
+        answer = await send(self._up, header, payload, 0, striping=DIRECT)
         if answer.outcome != pb.PUSH_OUTCOME_ACCEPTED:
             raise RuntimeError(f"a push was not accepted: {answer}")
         self._record(kind, len(payload), time.perf_counter() - began)

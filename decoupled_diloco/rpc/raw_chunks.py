@@ -17,9 +17,23 @@ from google.protobuf.message import Message
 from decoupled_diloco.codecs import CHUNK_BYTES, Payload, chunk_message, iter_chunks
 from decoupled_diloco.v1.replication_pb2 import ReplicateResponse
 from decoupled_diloco.v1.shard_pb2 import ReadResponse, WriteRequest
-from decoupled_diloco.v1.synchronizer_pb2 import PushRequest, WatchResponse
+from decoupled_diloco.v1.synchronizer_pb2 import (
+    PushRequest,
+    RecoverRequest,
+    RecoverResponse,
+    WatchResponse,
+)
 
-Bulk = TypeVar("Bulk", PushRequest, WatchResponse, ReplicateResponse, ReadResponse, WriteRequest)
+Bulk = TypeVar(
+    "Bulk",
+    PushRequest,
+    WatchResponse,
+    ReplicateResponse,
+    ReadResponse,
+    WriteRequest,
+    RecoverRequest,
+    RecoverResponse,
+)
 
 _KINDS: Final = (PushRequest, WatchResponse, ReplicateResponse, ReadResponse, WriteRequest)
 _MIN_BYTES: Final = 1 << 16
@@ -31,6 +45,11 @@ _MAX_PREFIX_BYTES: Final = 32
 class _Chunk(NamedTuple):
     offset_bytes: int
     data: Payload
+
+    @property
+    def stripe(self) -> int:
+        """As in protobuf."""
+        return 0
 
 
 class RawChunk:
@@ -72,7 +91,7 @@ _IN_FLIGHT: Final[WeakValueDictionary[object, RawChunk]] = WeakValueDictionary()
 
 def raw_message(kind: type[Bulk], offset: int, data: Payload) -> Bulk:
     """Like `chunk_message`, for a stream that uses `serialize`. ``data`` must not change."""
-    if len(data) < _MIN_BYTES:
+    if len(data) < _MIN_BYTES or kind not in _KINDS:
         return chunk_message(kind, offset, data)
     return cast("Bulk", RawChunk(kind, offset, data))
 

@@ -73,6 +73,7 @@ class ReplicateHello(_message.Message):
     KEEPS_BUFFERS_FIELD_NUMBER: _builtins.int
     APPLIES_LOG_FIELD_NUMBER: _builtins.int
     NUM_SHARDS_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -93,6 +94,8 @@ class ReplicateHello(_message.Message):
     """True if the standby takes compact records and XXH3 digests of versions."""
     num_shards: _builtins.int
     """The number of its shards, if it has several. It must equal the leader's."""
+    transfer_id: _builtins.int
+    """Random and not 0 if the standby may open stripes, which are calls of Watch."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -115,10 +118,11 @@ class ReplicateHello(_message.Message):
         keeps_buffers: _builtins.bool = ...,
         applies_log: _builtins.bool = ...,
         num_shards: _builtins.int = ...,
+        transfer_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -261,6 +265,7 @@ class ReplicateRun(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     TAKES_PROGRESS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    OFFERS_STRIPES_FIELD_NUMBER: _builtins.int
     description_json: _builtins.str
     """Description of the run as the store keeps it, a JSON object; empty before the first Join."""
     settings_json: _builtins.str
@@ -275,6 +280,8 @@ class ReplicateRun(_message.Message):
     """
     takes_progress: _builtins.bool
     """True if the leader takes reports of progress."""
+    offers_stripes: _builtins.bool
+    """True if a standby may ask the leader for stripes; false before release 0.5.0."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """The sender's leadership claim."""
@@ -295,10 +302,11 @@ class ReplicateRun(_message.Message):
         protocol_version: _builtins.int = ...,
         takes_progress: _builtins.bool = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        offers_stripes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json", "shard_addresses", b"shard_addresses", "takes_progress", b"takes_progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "description_json", b"description_json", "offers_stripes", b"offers_stripes", "proof", b"proof", "protocol_version", b"protocol_version", "settings_json", b"settings_json", "shard_addresses", b"shard_addresses", "takes_progress", b"takes_progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

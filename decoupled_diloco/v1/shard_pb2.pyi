@@ -786,12 +786,18 @@ class ReadRequest(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    NUM_STRIPES_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Id of the run."""
     shard: _builtins.int
     """The shard that is asked."""
     fragment: _builtins.int
     """The fragment."""
+    transfer_id: _builtins.int
+    """Random and not 0 if the caller opens stripes, which are calls of Watch."""
+    num_stripes: _builtins.int
+    """Stripes that it is opening now."""
     @_builtins.property
     def version(self) -> _types_pb2.Version:
         """The version."""
@@ -808,10 +814,12 @@ class ReadRequest(_message.Message):
         fragment: _builtins.int = ...,
         version: _types_pb2.Version | None = ...,
         held: _types_pb2.Version | None = ...,
+        transfer_id: _builtins.int = ...,
+        num_stripes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "run_id", b"run_id", "shard", b"shard", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "num_stripes", b"num_stripes", "run_id", b"run_id", "shard", b"shard", "transfer_id", b"transfer_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1801,16 +1801,22 @@ class StripeOffer(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MAX_CONNECTIONS_FIELD_NUMBER: _builtins.int
+    FOR_ANY_STREAM_FIELD_NUMBER: _builtins.int
     max_connections: _builtins.int
     """The most connections that may carry one payload, including the main stream's."""
+    for_any_stream: _builtins.bool
+    """True if it also accepts stripes of recoveries, of replication, of a shard's Read, and of ranges
+    that it passes on; false before release 0.5.0.
+    """
     def __init__(
         self,
         *,
         max_connections: _builtins.int = ...,
+        for_any_stream: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_connections", b"max_connections"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_any_stream", b"for_any_stream", "max_connections", b"max_connections"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2004,6 +2010,9 @@ class RecoverHello(_message.Message):
     MAX_LANES_FIELD_NUMBER: _builtins.int
     LANES_FIELD_NUMBER: _builtins.int
     WINDOW_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    NUM_STRIPES_FIELD_NUMBER: _builtins.int
+    STRIPE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     donor: _builtins.bool
@@ -2016,6 +2025,14 @@ class RecoverHello(_message.Message):
     """From a recovering learner: true if it understands Waiting."""
     max_lanes: _builtins.int
     """From a recovering island: the most Lanes that it takes. One process in a site takes one."""
+    transfer_id: _builtins.int
+    """Random and not 0 if the caller opens stripes. Those of a recovering learner are calls of Watch."""
+    num_stripes: _builtins.int
+    """Stripes that a recovering learner is opening now."""
+    stripe: _builtins.int
+    """Above 0, makes this call a stripe of the donation that has the same transfer_id. Its chunks
+    follow once it has been answered with Waiting.
+    """
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -2057,10 +2074,13 @@ class RecoverHello(_message.Message):
         max_lanes: _builtins.int = ...,
         lanes: Global___Lanes | None = ...,
         window: Global___Window | None = ...,
+        transfer_id: _builtins.int = ...,
+        num_stripes: _builtins.int = ...,
+        stripe: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "encoding", b"encoding", "incarnation", b"incarnation", "lanes", b"lanes", "trace", b"trace", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_waiting", b"accepts_waiting", "clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "lanes", b"lanes", "learner_id", b"learner_id", "max_lanes", b"max_lanes", "pending", b"pending", "recovery_id", b"recovery_id", "trace", b"trace", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_waiting", b"accepts_waiting", "clock", b"clock", "donor", b"donor", "encoding", b"encoding", "incarnation", b"incarnation", "lanes", b"lanes", "learner_id", b"learner_id", "max_lanes", b"max_lanes", "num_stripes", b"num_stripes", "pending", b"pending", "recovery_id", b"recovery_id", "stripe", b"stripe", "trace", b"trace", "transfer_id", b"transfer_id", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -317,19 +317,25 @@ class Chunk(_message.Message):
 
     OFFSET_BYTES_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    STRIPE_FIELD_NUMBER: _builtins.int
     offset_bytes: _builtins.int
     """Position of the first byte in the payload."""
     data: _builtins.bytes
     """The bytes; 1 MiB at most."""
+    stripe: _builtins.int
+    """Above 0, this chunk is empty and stands for the next one on the stripe with this number. It is
+    sent only on a stream with a transfer_id; see StripeOffer.for_any_stream.
+    """
     def __init__(
         self,
         *,
         offset_bytes: _builtins.int = ...,
         data: _builtins.bytes = ...,
+        stripe: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "offset_bytes", b"offset_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "offset_bytes", b"offset_bytes", "stripe", b"stripe"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

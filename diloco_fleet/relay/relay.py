@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
+from decoupled_diloco.rpc.rotating import RotatingConnection
 from decoupled_diloco.rpc.wire import version_from
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.identity import relay_id
@@ -23,7 +24,6 @@ from diloco_fleet.relay.session import Session
 from learner_client.config.addresses import MAX_ADDRESSES, usable_addresses
 from learner_client.sync.routes import PATIENCE_S, Routes
 from learner_client.transport.grpc import GrpcTransport
-from learner_client.transport.rotating import RotatingConnection
 from synchronizer_server.fragments import fetches
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.runner import Runner

@@ -195,8 +195,9 @@ class Session(Obeying):
         )
         assert self.place is not None, "the leader has sent pushes"
         address = self.place.shard_addresses[name.shard] if self.place.shard_addresses else ""
+        num_shards = len(self.place.shard_addresses) or 1
         async with self._uplinks[name.shard].turn(upload := Upload()):
-            part = RangePayload(name.shard, address, encoding, payload)
+            part = RangePayload(name.shard, address, encoding, payload, num_shards=num_shards)
             await self._routes.upload(header, part, upload)
 
     # -- updates ----------------------------------------------------------------------------------

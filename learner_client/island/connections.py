@@ -205,7 +205,9 @@ def part_payload(
     """Returns an encoded part as `Routes.upload` takes it."""
     address = shards[part.span.shard] if shards else ""
     may_stripe = part.siblings <= _MAX_STRIPED_SIBLINGS
-    return RangePayload(part.span.shard, address, encoding, payload, part.number, may_stripe)
+    return RangePayload(
+        part.span.shard, address, encoding, payload, part.number, may_stripe, len(shards) or 1
+    )
 
 
 async def _all_of(uploads: Sequence[Coroutine[Any, Any, None]]) -> None:

@@ -8,12 +8,12 @@ import os
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.calls import num_calls
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.versions import Version
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.state.exchange import Exchange
-from learner_client.transport.calls import num_calls
 
 
 class LearnerJournal(Journal):

@@ -22,6 +22,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from decoupled_diloco.rpc.calls import num_calls
 from decoupled_diloco.rpc.channel import (
     Address,
     is_local_name,
@@ -37,7 +38,6 @@ from learner_client.core.connection import State
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.monitoring.status import status_of
 from learner_client.state.exchange import Exchange
-from learner_client.transport.calls import num_calls
 
 _LOG = logging.getLogger("learner_client")
 

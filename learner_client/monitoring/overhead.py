@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from learner_client.transport.calls import num_calls
+from decoupled_diloco.rpc.calls import num_calls
 
 _MAX_SAMPLES: Final = 10_000
 

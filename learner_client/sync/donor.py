@@ -19,6 +19,7 @@ from learner_client.checkpoint.transfer import OutgoingTensors
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.progress import ProgressMeter, Watchdog
 from learner_client.state.grants import Grant
+from learner_client.sync import striped_recovery
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.single_lane import OutgoingInLane
 from learner_client.transport.tasks import cancel
@@ -96,8 +97,8 @@ class Donor:
         if self._registry is None:
             donation.copied.set_result(None)
         try:
-            requests = await donation.open()
-            async with contextlib.aclosing(self._link.transport.recover(requests)) as responses:
+            call = striped_recovery.donate(self._link, grant, await donation.open())
+            async with contextlib.aclosing(call) as responses:
                 async for _ in responses:
                     raise DilocoError(Reason.MALFORMED, "a donor was sent inner state")
         except DilocoError as error:

@@ -12,6 +12,9 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.stripes import (
+    is_stripe_lost,
+)
 from decoupled_diloco.rpc.wire import held_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -112,7 +115,7 @@ class Observer:
                         return published
                 raise DilocoError(Reason.UNAVAILABLE, "the synchronizer ended the stream")
             except DilocoError as error:
-                if not striped_watch.is_stripe_lost(error):
+                if not is_stripe_lost(error):
                     raise
 
     def _came_back(self) -> None:

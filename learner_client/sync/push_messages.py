@@ -12,6 +12,10 @@ from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
 from decoupled_diloco.kernels import Floats, Sum, Vector
 from decoupled_diloco.layout import MAX_SHARDS, Fragment, Range
 from decoupled_diloco.layout.ranges import cut_fragment
+from decoupled_diloco.rpc.extra_connections import (
+    UNSTRIPED,
+    Striping,
+)
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -37,6 +41,7 @@ class RangePayload(NamedTuple):
         payload: the bytes.
         part: its index among the parts of the range; None for a whole range.
         may_stripe: whether it may cross a long link on several connections.
+        num_shards: the number of shards to which its sender uploads at the same time.
     """
 
     shard: int
@@ -45,6 +50,7 @@ class RangePayload(NamedTuple):
     payload: Payload
     part: int | None = None
     may_stripe: bool = True
+    num_shards: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +152,12 @@ def encode_for(
     if not addresses:
         return encode_part(slice(None))
     parts = tuple(
-        RangePayload(x.shard, addresses[x.shard], *encode_part(slice(x.start, x.stop)))
+        RangePayload(
+            x.shard,
+            addresses[x.shard],
+            *encode_part(slice(x.start, x.stop)),
+            num_shards=len(addresses),
+        )
         for x in ranges_at(fragment, addresses)
     )
     return combined([x.encoding for x in parts]), Ranges(parts)
@@ -193,12 +204,12 @@ async def send(
     offset: int,
     *,
     begins_small: bool = False,
-    may_stripe: bool = False,
+    striping: Striping = UNSTRIPED,
     upload: Upload | None = None,
 ) -> synchronizer_pb2.PushResponse:
     """Sends a push from byte ``offset`` on; with ``begins_small``, `SMALL_CHUNK_BYTES` first.
 
-    With ``may_stripe``, a large payload crosses a long link on several connections. ``upload``
+    With ``striping``, a large payload crosses a long link on several connections. ``upload``
     gives the size of the chunks and receives the progress.
 
     Raises:
@@ -209,9 +220,7 @@ async def send(
     sent.offset_bytes = offset
     first_bytes = SMALL_CHUNK_BYTES * begins_small
     upload = upload or Upload()
-    response = None
-    if may_stripe:
-        response = await push_striped(transport, sent, payload, first_bytes, upload)
+    response = await push_striped(transport, sent, payload, first_bytes, upload, striping=striping)
     if response is None:
         response = await transport.push(_requests(sent, payload, first_bytes, upload))
     if response.outcome == synchronizer_pb2.PUSH_OUTCOME_UNSPECIFIED:

@@ -24,6 +24,7 @@ from learner_client.core.retry import RECOVERY_ATTEMPTS, REJOIN
 from learner_client.core.sources import CHECKPOINTS, Choice, Download, Offer, Source
 from learner_client.model.safetensors_io import NotedTensors
 from learner_client.state.grants import Grant
+from learner_client.sync import striped_recovery
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.single_lane import IncomingInLane, without_lanes
 from learner_client.sync.watcher import Watcher
@@ -238,7 +239,7 @@ class Recoverer:
         header, incoming = synchronizer_pb2.RecoverHeader(), None
         measure = self._stopwatch()
         limit_s = _PATIENCE * settings.push_timeout_s
-        async with contextlib.aclosing(link.transport.recover(self._requests(grant))) as responses:
+        async with contextlib.aclosing(self._call(grant)) as responses:
             while True:
                 try:
                     async with link.runtime.limit(limit_s):
@@ -276,6 +277,12 @@ class Recoverer:
         if incoming is None:
             raise DilocoError(Reason.TRUNCATED, "the recovery ended without a header")
         return header, await link.runtime.offload(incoming.finish), incoming.num_bytes
+
+    def _call(self, grant: Grant) -> striped_recovery.Responses:
+        """Only the first attempt has stripes, in case they are why it fails."""
+        if self._num_attempts == 1:
+            return striped_recovery.receive(self._link, grant, self._requests(grant))
+        return self._link.transport.recover(self._requests(grant))
 
     def _incoming(
         self, header: synchronizer_pb2.RecoverHeader, grant: Grant, max_bytes: int

@@ -11,11 +11,21 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Hashable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS, Range
+from decoupled_diloco.rpc.extra_connections import (
+    ANY_STREAM,
+    DIRECT,
+    UNSTRIPED,
+    Striping,
+)
 from decoupled_diloco.rpc.range_updates import RangeUpdate
+from decoupled_diloco.rpc.stripes import (
+    MAX_CONNECTIONS,
+    is_stripe_lost,
+)
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
@@ -38,6 +48,24 @@ _FIRST_CONTACT_S: Final = 0.5
 
 _PASSING: Final = frozenset({Reason.UNAVAILABLE, Reason.TRUNCATED, Reason.TOO_MANY_STREAMS})
 _STALLED: Final = (Reason.TOO_LATE, Reason.NO_PROGRESS)
+
+
+class _Stripings(NamedTuple):
+    """The stripes that a range may have on each of its two routes."""
+
+    to_shard: Striping
+    to_leader: Striping
+
+    @classmethod
+    def of(cls, address: str, num_shards: int, *, may_stripe: bool, is_part: bool) -> _Stripings:
+        if not may_stripe:
+            return cls(UNSTRIPED, UNSTRIPED)
+        if not address:  # The leader holds the range itself.
+            return cls(DIRECT, DIRECT)
+        # The ranges of all shards travel at once, and the leader limits a learner's stripes.
+        # An island with a part for each of many shards has enough connections in its ranks.
+        most = max(MAX_CONNECTIONS // num_shards, 0 if is_part else 1)
+        return cls(DIRECT, ANY_STREAM._replace(most=most))
 
 
 @dataclass(slots=True)
@@ -103,7 +131,7 @@ class Routes:
                 payload,
                 offset,
                 begins_small=begins_small,
-                may_stripe=True,
+                striping=DIRECT,
                 upload=upload,
             )
         # A round that loses a shard pulls again. The earlier push may still be on its way to the
@@ -171,17 +199,16 @@ class Routes:
         )
         offset = 0
         num_failed_relays = 0
+        stripings = _Stripings.of(
+            part.address, part.num_shards, may_stripe=part.may_stripe, is_part=part.part is not None
+        )
         direct = await self._reach(part.address)
         while True:
             try:
                 calls = direct or self._leader
+                striping = stripings.to_shard if direct else stripings.to_leader
                 response = await send(
-                    calls,
-                    header,
-                    part.payload,
-                    offset,
-                    may_stripe=part.may_stripe and (direct is not None or not part.address),
-                    upload=upload,
+                    calls, header, part.payload, offset, striping=striping, upload=upload
                 )
             except DilocoError as error:
                 if direct is not None:
@@ -263,9 +290,13 @@ class Routes:
                 own.range.start = part.start
                 own.range.stop = part.stop
             address = header.shard_addresses[part.shard] if header.shard_addresses else ""
-            tasks.append(
-                asyncio.create_task(self._fetch(address, part, own, may_stripe=may_stripe))
+            stripings = _Stripings.of(
+                address,
+                len(header.shard_addresses),
+                may_stripe=may_stripe,
+                is_part=header.max_parts > 0,
             )
+            tasks.append(asyncio.create_task(self._fetch(address, part, own, stripings)))
         try:
             return await asyncio.gather(*tasks)
         except DilocoError as error:
@@ -276,26 +307,24 @@ class Routes:
             await cancel(*tasks)
 
     async def _fetch(
-        self, address: str, part: Range, request: pb.WatchRequest, *, may_stripe: bool
+        self, address: str, part: Range, request: pb.WatchRequest, stripings: _Stripings
     ) -> RangeUpdate:
-        def watch(calls: Transport, *, is_direct: bool) -> AsyncGenerator[pb.WatchResponse, None]:
-            if may_stripe and is_direct:
-                return striped_watch.watch(calls, request, 4 * part.num_elements)
-            return calls.watch(request)
+        def watch(calls: Transport, striping: Striping) -> AsyncGenerator[pb.WatchResponse, None]:
+            return striped_watch.watch(calls, request, 4 * part.num_elements, striping)
 
         while True:
             if (direct := await self._reach(address)) is not None:
                 try:
-                    stream = watch(direct, is_direct=True)
+                    stream = watch(direct, stripings.to_shard)
                     return await self._receive(stream, part, request, PATIENCE_S)
                 except DilocoError as error:
                     if error.reason is Reason.STALE_BASE:
                         raise
-                    if striped_watch.is_stripe_lost(error):
+                    if is_stripe_lost(error):
                         continue  # The extra connections now rest, and the main one still works.
                     self._doubt(address)
             try:
-                stream = watch(self._leader, is_direct=not address)
+                stream = watch(self._leader, stripings.to_leader)
                 return await self._receive(stream, part, request, None)
             except DilocoError as error:
                 if error.reason not in _PASSING:

@@ -7,7 +7,6 @@ main stream stays open until the stripes are confirmed, and repeats the chunks o
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -15,12 +14,19 @@ from typing import Final
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.fault_points import FaultPoint, crosses_half, reach
+from decoupled_diloco.rpc.extra_connections import (
+    ExtraConnection,
+    Striping,
+    extra_connections,
+)
 from decoupled_diloco.rpc.raw_chunks import raw_message
-from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
+from decoupled_diloco.rpc.stripes import (
+    STRIPE_CHUNK_BYTES,
+    new_transfer_id,
+)
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.sync.uplink import Upload
 from learner_client.transport.base import Transport
-from learner_client.transport.stripes import ExtraConnection, extra_connections
 from learner_client.transport.tasks import cancel
 
 PATIENCE_S: Final = 0.5
@@ -32,7 +38,13 @@ _MAX_PUSHES: Final = 3
 
 
 async def push_striped(
-    transport: Transport, header: pb.PushHeader, payload: Payload, first_bytes: int, upload: Upload
+    transport: Transport,
+    header: pb.PushHeader,
+    payload: Payload,
+    first_bytes: int,
+    upload: Upload,
+    *,
+    striping: Striping,
 ) -> pb.PushResponse | None:
     """Sends a push from its header's offset on, or returns None if one connection is to carry it.
 
@@ -42,13 +54,14 @@ async def push_striped(
         payload: the whole payload.
         first_bytes: size of a small first chunk; 0 for none.
         upload: receives the progress.
+        striping: the stripes that it may have.
 
     Raises:
         DilocoError: the main stream failed.
     """
     if (pool := extra_connections(transport)) is None:
         return None
-    extras = await pool.choose(len(payload) - header.offset_bytes)
+    extras = await pool.choose(len(payload) - header.offset_bytes, striping)
     usable = [x for x in extras if not x.rest_left_s and x.num_pushes < _MAX_PUSHES]
     if not usable:
         return None
@@ -75,7 +88,7 @@ class _StripedPush:
     ) -> None:
         self._header = pb.PushHeader()
         self._header.CopyFrom(header)
-        self._header.transfer_id = secrets.randbits(64) | 1
+        self._header.transfer_id = new_transfer_id()
         self._payload = memoryview(payload)
         self._first_bytes = first_bytes
         self._patience_s = patience_s

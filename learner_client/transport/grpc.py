@@ -15,11 +15,11 @@ from decoupled_diloco.rpc.channel import (
     ChannelOpener,
     open_channel,
 )
+from decoupled_diloco.rpc.extra_connections import ExtraConnections
+from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
 from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed, unpacked
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
-from learner_client.transport.rotating import ChannelStubs, RotatingConnection
-from learner_client.transport.stripes import ExtraConnections
 
 T = TypeVar("T")
 

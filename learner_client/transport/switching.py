@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from decoupled_diloco.rpc.extra_connections import ExtraConnections, extra_connections
 from decoupled_diloco.v1 import admin_pb2, buffers_pb2, synchronizer_pb2
 from learner_client.transport.base import Transport
 from learner_client.transport.buffers import buffer_calls
-from learner_client.transport.stripes import ExtraConnections, extra_connections
 
 
 class SwitchingTransport:

@@ -43,10 +43,7 @@ from synchronizer_server.rpc.compatibility import ReporterSupport
 from synchronizer_server.rpc.convert import OUTCOMES
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import Outflow, StreamLimits
-from synchronizer_server.rpc.stripes import (
-    StripedPushes,
-    StripedWatches,
-)
+from synchronizer_server.rpc.stripes import StripedDonations, StripedPushes, StripedWatches
 from synchronizer_server.stats.timings import Baseline, Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -74,7 +71,8 @@ class Engine:
         self.limits.num_learners = deps.core.state.roster.num_around
         self.outflow = Outflow()
         self.striped_pushes = StripedPushes()
-        self.striped_watches = StripedWatches()
+        self.striped_watches = deps.replicas.leader.stripes if deps.replicas else StripedWatches()
+        self.striped_donations = StripedDonations()
         self.lanes = Lanes(self.limits)
         self.roll_backs = RollBacks()
         self.totals = Totals()
@@ -83,7 +81,9 @@ class Engine:
         self.fragments: Fragments = (
             LocalFragments(deps, self.spawn, self.striped_pushes)
             if deps.shards is None
-            else ShardedFragments(deps, deps.shards, codecs, self.handle, self.spawn)
+            else ShardedFragments(
+                deps, deps.shards, codecs, self.handle, self.spawn, stripes=self.striped_pushes
+            )
         )
         self.sites = Sites(deps, self.fragments)
         self._site_monitor = SiteMonitor(deps, self.sites)

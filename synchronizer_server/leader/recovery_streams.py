@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from functools import partial
 
 from decoupled_diloco.codecs import CHUNK_BYTES
@@ -26,7 +26,7 @@ from synchronizer_server.leader.yielding import Yielder
 
 async def serve_recipient(
     engine: Engine, hello: pb.RecoverHello
-) -> AsyncIterator[pb.RecoverResponse]:
+) -> AsyncGenerator[pb.RecoverResponse, None]:
     """Starts a recovery and yields the donor's inner state."""
     if engine.closed:
         raise DilocoError(Reason.DRAINING, "the synchronizer is stopping; try again later")

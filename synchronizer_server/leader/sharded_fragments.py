@@ -23,6 +23,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import (
+    PUSH_OUTCOME_ACCEPTED,
     PushHeader,
     PushRequest,
     PushResponse,
@@ -42,7 +43,10 @@ from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
 from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
 from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
-from synchronizer_server.rpc.stripes import WatchStripes
+from synchronizer_server.rpc.stripes import (
+    StripedPushes,
+    WatchStripes,
+)
 from synchronizer_server.runner import completed
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.shards.snapshots import SnapshotTransfer
@@ -64,8 +68,16 @@ class ShardedFragments:
     """
 
     def __init__(
-        self, deps: Dependencies, shards: Shards, codecs: AutoCodecs, handle: Handle, spawn: Spawn
+        self,
+        deps: Dependencies,
+        shards: Shards,
+        codecs: AutoCodecs,
+        handle: Handle,
+        spawn: Spawn,
+        *,
+        stripes: StripedPushes,
     ) -> None:
+        self._stripes = stripes
         self._deps, self._shards, self._codecs = deps, shards, codecs
         self._handle, self._spawn = handle, spawn
         self.group: Group | None = None
@@ -236,7 +248,15 @@ class ShardedFragments:
         self, key: ev.PushKey, header: PushHeader, requests: AsyncIterator[PushRequest]
     ) -> PushResponse:
         """Passes it on to its shard; see `Fragments`."""
-        return await relay_range(self.ranges.link_to(header.shard), header, requests)
+        link = self.ranges.link_to(header.shard)
+        if not header.transfer_id:
+            return await relay_range(link, header, requests)
+        # The shard takes the chunks of a striped range in any order, and knows when it has all.
+        has_arrived = False
+        with self._stripes.merging(key, header, requests, lambda: has_arrived) as merged:
+            response = await relay_range(link, header, merged)
+            has_arrived = response.outcome == PUSH_OUTCOME_ACCEPTED
+        return response
 
     async def stage(self, transfer: PendingPush, payload: memoryview) -> None:
         """See `Fragments`."""
@@ -378,7 +398,11 @@ class ShardedFragments:
         self, request: WatchRequest, stripes: WatchStripes
     ) -> AsyncGenerator[WatchResponse, None]:
         """Passes it on to its shard; see `Fragments`."""
-        return relay_fetch(self.ranges.link_to(request.range.shard), request)
+        passed_on = WatchRequest()
+        passed_on.CopyFrom(request)
+        passed_on.ClearField("transfer_id")  # The caller's stripes end here.
+        link = self.ranges.link_to(request.range.shard)
+        return stripes.spread(WatchResponse, relay_fetch(link, passed_on))
 
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""

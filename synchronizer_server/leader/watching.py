@@ -20,7 +20,10 @@ from synchronizer_server.leader.yielding import Yielder
 from synchronizer_server.rpc.compatibility import WatcherSupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
-from synchronizer_server.rpc.stripes import WatchStripes
+from synchronizer_server.rpc.stripes import (
+    OFFER,
+    WatchStripes,
+)
 
 
 async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.WatchResponse]:
@@ -34,7 +37,7 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     learner_id = _learner(engine, request)
     _check(engine, request)
     if request.asks_for_stripes:
-        yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+        yield pb.WatchResponse(stripe_offer=OFFER)
         return
     if request.stripe or request.HasField("range"):
         serve = _serve_stripe if request.stripe else _serve_range

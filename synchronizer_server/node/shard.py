@@ -14,6 +14,9 @@ from typing import Final
 from decoupled_diloco import machine
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import check_target, open_channel, parse_address
+from decoupled_diloco.rpc.extra_connections import (
+    ExtraConnections,
+)
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc, synchronizer_pb2_grpc
 from synchronizer_server.node.ports import Ports
@@ -72,6 +75,7 @@ class ShardProcess:
                     checks=checks,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
+                dial_extras=partial(ExtraConnections.to, security=security),
                 measure=_Meter(settings).measure,
                 checkpoint_every=settings.checkpoint_every,
             )
@@ -82,7 +86,7 @@ class ShardProcess:
             ShardService(self.shard, refusals), server
         )
         synchronizer_pb2_grpc.add_SynchronizerServiceServicer_to_server(
-            RangeService(self.shard, refusals), server
+            RangeService(self.shard, refusals, self.shard.stripes), server
         )
 
     async def run(self) -> None:

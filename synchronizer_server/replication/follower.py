@@ -34,7 +34,16 @@ from decoupled_diloco.rpc.channel import (
     parse_address,
 )
 from decoupled_diloco.rpc.claims import Claim, claim_from
+from decoupled_diloco.rpc.extra_connections import (
+    ANY_STREAM,
+    DownloadStripes,
+    ExtraConnections,
+)
 from decoupled_diloco.rpc.raw_chunks import RawChunk, with_raw_chunks
+from decoupled_diloco.rpc.stripes import (
+    MIN_STRIPED_BYTES,
+    STANDBY,
+)
 from decoupled_diloco.rpc.wire import held_to, malformed
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
@@ -125,6 +134,8 @@ class Follower:
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
         self._progress, self._writing = ProgressReporter(), asyncio.Lock()
+        self._stripes = DownloadStripes(STANDBY)
+        self._large_tensor = asyncio.Event()
         self.streaming = False
         self.in_sync = self.has_caught_up = False
         self.claim: Claim | None = None
@@ -189,7 +200,7 @@ class Follower:
         )
         try:
             stub = rpc.ReplicationServiceStub(with_raw_chunks(channel))
-            await self._stream(stub.Replicate(), highest)
+            await self._stream(stub.Replicate(), address, highest)
         except grpc.aio.AioRpcError as error:
             # Even a closed channel keeps connecting while an error refers to its call.
             failed = error_from_rpc(error)
@@ -201,7 +212,8 @@ class Follower:
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
 
-    async def _stream(self, call: Call, highest: Claim | None) -> None:
+    async def _stream(self, call: Call, address: str, highest: Claim | None) -> None:
+        self._stripes = DownloadStripes(STANDBY)
         try:
             async with asyncio.timeout(FIRST_MESSAGE_TIMEOUT_S):
                 handshake, leader = self._challenged(await self._read(call))
@@ -222,7 +234,19 @@ class Follower:
         jobs = [self._receive(call, due), self._keep(call, due)]
         if support.takes_progress:
             jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
+        if support.offers_stripes:
+            jobs.append(self._open_stripes(address))
         await first_of(*jobs)
+
+    async def _open_stripes(self, address: str) -> None:
+        """Opens stripes once large tensors cross a long link. Records never wait for that."""
+        await self._large_tensor.wait()
+        extras = ExtraConnections.to(address, self._security, self._opener)
+        async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
+            while True:
+                self._large_tensor.clear()
+                self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, ANY_STREAM))
+                await self._large_tensor.wait()
 
     async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
         while True:
@@ -261,7 +285,7 @@ class Follower:
         response = await call.read()
         if not isinstance(response, pb.ReplicateResponse | RawChunk):  # the end of the stream
             raise DilocoError(Reason.UNAVAILABLE, "the leader ended the stream")
-        return cast("pb.ReplicateResponse", response)
+        return await self._stripes.resolve(cast("pb.ReplicateResponse", response))
 
     async def _write(self, call: Call, request: pb.ReplicateRequest) -> None:
         """Writes a message. If the call has ended, the next read raises its error."""
@@ -320,6 +344,7 @@ class Follower:
             keeps_buffers=True,
             applies_log=True,
             num_shards=self._fragments.num_shards,
+            transfer_id=self._stripes.transfer_id,
         )
 
     async def _begin(
@@ -406,6 +431,8 @@ class Follower:
                 return self._take_buffers(response.buffers)
             case "tensor":
                 stager.tensor(response.tensor)
+                if response.tensor.encoding.payload_bytes >= MIN_STRIPED_BYTES:
+                    self._large_tensor.set()
             case "chunk":
                 before = stager.num_bytes
                 is_complete = stager.chunk(response.chunk)

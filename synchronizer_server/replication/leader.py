@@ -16,6 +16,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
+from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
@@ -31,6 +32,7 @@ from synchronizer_server.rpc.compatibility import StandbySupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
+from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
 
@@ -55,6 +57,7 @@ class ReplicationLeader:
     Attributes:
         num_unproven: number of hellos that failed authentication.
         protocols: the protocol version of each connected standby.
+        stripes: the streams that stripes may join. The engine serves those with its own.
     """
 
     def __init__(
@@ -88,6 +91,7 @@ class ReplicationLeader:
         self.has_old_standby = False
         """Whether a standby of release 0.1.0 has connected in this term."""
         self.protocols: dict[str, int] = {}
+        self.stripes = StripedWatches()
 
     # -- messages to the standbys -----------------------------------------------------------------
 
@@ -145,6 +149,8 @@ class ReplicationLeader:
         reader = asyncio.ensure_future(self._read(outbox, requests))
         try:
             messages = self._messages(outbox, handshake, support)
+            named = WatchRequest(transfer_id=hello.transfer_id)
+            messages = self.stripes.spread(None, named, pb.ReplicateResponse, messages)
             async with contextlib.aclosing(messages):
                 async for message in messages:
                     yield message

@@ -98,6 +98,7 @@ def run_message(
         proof=proof,
         protocol_version=protocol,
         takes_progress=True,
+        offers_stripes=True,
         shard_addresses=shard_addresses,
     )
     return pb.ReplicateResponse(run=run)

@@ -38,6 +38,7 @@ class Rule:
         learner_id_of: returns the learner that a message names; only that learner may send it.
             A relay names itself with its `relay_id`.
         relays: the roles that may pass on the messages of any learner.
+        stripe_roles: further roles that may call it, but only for the stripes of another stream.
         weight: the number of messages that a call counts as in the rate limit.
         is_light: whether a call with this request counts as only one message instead.
         max_bytes: size limit of its messages, other than chunks.
@@ -50,6 +51,7 @@ class Rule:
     roles: frozenset[Role]
     learner_id_of: LearnerIdOf = lambda _: None
     relays: frozenset[Role] = frozenset()
+    stripe_roles: frozenset[Role] = frozenset()
     weight: float = 1.0
     is_light: Callable[[Any], bool] = lambda _: False
     max_bytes: int = MAX_BYTES
@@ -76,9 +78,14 @@ def _watcher(message: pb.WatchRequest) -> str | None:
     return str(message.watcher_id) if message.HasField("incarnation") else None
 
 
+def is_for_stripes(message: object) -> bool:
+    """Whether a request opens a stripe or asks for some. Neither reveals anything by itself."""
+    return isinstance(message, pb.WatchRequest) and bool(message.stripe or message.asks_for_stripes)
+
+
 def _is_of_a_rank(message: pb.WatchRequest) -> bool:
     """Every rank of an island fetches a part of each update, and tests its route meanwhile."""
-    return bool(message.range.stop or message.asks_for_stripes)
+    return bool(message.range.stop) or is_for_stripes(message)
 
 
 def _site(message: pb.RelayRequest) -> str | None:
@@ -112,6 +119,7 @@ RULES: Final[dict[str, Rule]] = {
     _SYNCHRONIZER + "Watch": Rule(
         roles=_READERS | _RELAYS,
         learner_id_of=_watcher,
+        stripe_roles=_SYNCHRONIZERS,
         weight=HEAVY,
         is_light=_is_of_a_rank,
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment

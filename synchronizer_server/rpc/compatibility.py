@@ -60,16 +60,20 @@ class LeaderSupport:
     Attributes:
         protocol: the protocol version that it chose for the stream.
         takes_progress: whether it reads reports of a record that is still arriving.
+        offers_stripes: whether a standby may ask it for stripes; new in release 0.5.0.
     """
 
     protocol: int
     takes_progress: bool
+    offers_stripes: bool
 
     @classmethod
     def of(cls, run: replication_pb2.ReplicateRun) -> Self:
         """Decodes the answer to a hello. Raises PROTOCOL_MISMATCH."""
         protocol = answered(run.protocol_version, us="the standby", them="the leader")
-        return cls(protocol=protocol, takes_progress=run.takes_progress)
+        return cls(
+            protocol=protocol, takes_progress=run.takes_progress, offers_stripes=run.offers_stripes
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

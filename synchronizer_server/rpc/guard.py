@@ -25,7 +25,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.buffers_pb2 import OfferBuffersRequest
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest
 from decoupled_diloco.v1.shard_pb2 import WriteRequest
-from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule
+from synchronizer_server.rpc.access import DENY_ALL, OPERATORS, PUBLIC, RULES, Rule, is_for_stripes
 from synchronizer_server.rpc.answers import Context, refuse
 from synchronizer_server.rpc.limits import HELLO_S, PeerLimits, Throttle
 from synchronizer_server.rpc.refusals import Refusals
@@ -72,13 +72,15 @@ class _Call:
     lasts: bool
     is_refused: bool = False
 
-    def check_role(self) -> None:
+    def check_role(self, *, may_be_stripe: bool) -> None:
         """Refuses a caller whose role may not use this method.
 
         Raises:
             DilocoError: PERMISSION_DENIED.
         """
-        if self.peer is not None and self.peer.role not in self.rule.roles:
+        if self.peer is None or (may_be_stripe and self.peer.role in self.rule.stripe_roles):
+            return
+        if self.peer.role not in self.rule.roles:
             roles = " or ".join(sorted(self.rule.roles)) or "no role"
             raise DilocoError(
                 Reason.PERMISSION_DENIED,
@@ -103,9 +105,10 @@ class _Call:
         """Refuses a message that names a learner other than its sender.
 
         Raises:
-            DilocoError: IDENTITY_MISMATCH.
+            DilocoError: IDENTITY_MISMATCH; PERMISSION_DENIED if its sender may only open stripes.
         """
         if self.peer is not None:
+            self.check_role(may_be_stripe=is_for_stripes(message))
             learner_id = self.rule.learner_id_of(message)
             if learner_id is not None and self.peer.role not in self.rule.relays:
                 require_learner(self.peer, learner_id)
@@ -218,7 +221,7 @@ class Guard(grpc.aio.ServerInterceptor):
             await self._hold_back(call, rule.weight)
             peer.check_time(self._now())
             self._check_still(call)
-            call.check_role()
+            call.check_role(may_be_stripe=True)
         except DilocoError as error:
             self._refusals.refused(method, error, name)
             await refuse(context, error)

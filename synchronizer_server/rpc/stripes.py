@@ -7,6 +7,7 @@ and validation do not depend on the number of connections. Stripes end with thei
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Hashable, Iterator
 from contextlib import aclosing, closing, contextmanager, suppress
@@ -15,16 +16,24 @@ from typing import Final, Generic, TypeVar
 from decoupled_diloco.codecs import Payload, Stager
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
-from decoupled_diloco.rpc.raw_chunks import raw_message, raw_messages
-from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS, MIN_STRIPED_BYTES, STRIPE_CHUNK_BYTES
+from decoupled_diloco.rpc.raw_chunks import Bulk, raw_message, raw_messages
+from decoupled_diloco.rpc.stripes import (
+    MAX_CONNECTIONS,
+    MIN_STRIPED_BYTES,
+    Collector,
+    Dealer,
+    pieces_of,
+)
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.shard_pb2 import ReadRequest
 from synchronizer_server.rpc.limits import HELLO_S
+from synchronizer_server.tasks import first_of
 
 T = TypeVar("T")
+MainRequest = pb.WatchRequest | pb.RecoverHello | ReadRequest
 
-_CONNECT_S: Final = 1.0
-"""Seconds that a watch's first large update waits for the stripes that the watcher announced."""
+OFFER: Final = pb.StripeOffer(max_connections=MAX_CONNECTIONS, for_any_stream=True)
 
 
 class Rendezvous(Generic[T]):
@@ -81,6 +90,7 @@ class MergedPush:
         self, requests: AsyncIterator[pb.PushRequest], is_whole: Callable[[], bool]
     ) -> None:
         self._is_whole = is_whole
+        self._is_closed = False
         self._messages: asyncio.Queue[pb.PushRequest | Exception | None] = asyncio.Queue(1)
         self._readers = {asyncio.create_task(self._read_main(requests))}
 
@@ -88,7 +98,7 @@ class MergedPush:
         return self
 
     async def __anext__(self) -> pb.PushRequest:
-        message = None if self._is_whole() else await self._messages.get()
+        message = None if self._is_closed or self._is_whole() else await self._messages.get()
         if message is None:
             raise StopAsyncIteration
         if isinstance(message, Exception):
@@ -110,9 +120,12 @@ class MergedPush:
         return True
 
     def close(self) -> None:
-        """Stops reading from all streams."""
+        """Stops reading from all streams, and ends the iteration."""
         for reader in self._readers:
             reader.cancel()
+        if self._messages.empty():
+            self._messages.put_nowait(None)
+        self._is_closed = True
 
     async def _read(self, requests: AsyncIterator[pb.PushRequest]) -> None:
         async for request in requests:
@@ -127,94 +140,33 @@ class MergedPush:
             await self._messages.put(None)
 
 
-class WatchStripes:
-    """Deals the chunks of a watch's large updates to its main stream and its stripes in turn.
+class WatchStripes(Dealer):
+    """The stripes of a stream of responses.
 
-    The watcher reads them in the same turns, so flow control is the only buffer that either needs.
-
-    Args:
-        num_expected: stripes that the watcher is opening.
+    An update that is at hand needs no reference per chunk: its header names the stripes, which
+    take turns with the main stream.
     """
-
-    def __init__(self, num_expected: int) -> None:
-        self._num_expected = min(num_expected, MAX_CONNECTIONS - 1)
-        self._queues: dict[int, asyncio.Queue[pb.WatchResponse | None]] = {}
-        self._complete = asyncio.Event()
-
-    async def serve(self, number: int) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Yields the chunks of one stripe until the main stream ends.
-
-        Raises:
-            DilocoError: MALFORMED if the number is in use.
-        """
-        if number in self._queues:
-            raise malformed(f"stripe {number} of this watch is already open")
-        queue = self._queues[number] = asyncio.Queue()
-        if len(self._queues) >= self._num_expected:
-            self._complete.set()
-        try:
-            while True:
-                message = await queue.get()
-                queue.task_done()
-                if message is None:
-                    return
-                yield message
-        finally:
-            del self._queues[number]
-            while not queue.empty():
-                queue.get_nowait()
-                queue.task_done()
 
     async def send(
         self, header: pb.UpdateHeader, payload: Payload, chunk_bytes: int
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yields the main stream's part of an update. ``chunk_bytes`` applies without stripes."""
-        numbers = await self.choose(len(payload))
+        numbers = await self.numbers() if len(payload) >= MIN_STRIPED_BYTES else []
         header.stripes.extend(numbers)
         yield pb.WatchResponse(header=header)
         if numbers:
             reach(FaultPoint.MID_WATCH)
-            async for message in self.deal(payload, numbers):
-                yield message
+            for piece, number in zip(pieces_of(payload), itertools.cycle([0, *numbers])):
+                if number:
+                    await self.give(number, piece)
+                else:
+                    yield raw_message(pb.WatchResponse, *piece)
             return
         middle = (math.ceil(len(payload) / chunk_bytes) - 1) // 2
         for index, message in enumerate(raw_messages(pb.WatchResponse, payload, chunk_bytes)):
             if index == middle:
                 reach(FaultPoint.MID_WATCH)
             yield message
-
-    async def choose(self, num_bytes: int) -> list[int]:
-        """Returns the stripes that are to share a payload; none if it is small."""
-        if num_bytes < MIN_STRIPED_BYTES:
-            return []
-        if self._num_expected:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_CONNECT_S):
-                    await self._complete.wait()
-            self._num_expected = 0
-        # The newest, because an older one may be a broken stream that they replace.
-        return list(self._queues)[1 - MAX_CONNECTIONS :]
-
-    async def deal(
-        self, payload: Payload, numbers: list[int]
-    ) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Yields the main stream's share of a payload, and passes the rest to the given stripes.
-
-        The share of a lost stripe is skipped. The watcher notices the loss and watches again.
-        """
-        view, turns = memoryview(payload), [None, *numbers]
-        for index, offset in enumerate(range(0, len(view), STRIPE_CHUNK_BYTES)):
-            data, number = view[offset : offset + STRIPE_CHUNK_BYTES], turns[index % len(turns)]
-            if number is None:
-                yield raw_message(pb.WatchResponse, offset, data)
-            elif (queue := self._queues.get(number)) is not None:
-                await queue.join()
-                queue.put_nowait(raw_message(pb.WatchResponse, offset, data))
-
-    def close(self) -> None:
-        """Ends every stripe after the chunks that it was dealt."""
-        for queue in self._queues.values():
-            queue.put_nowait(None)
 
 
 class StripedPushes(Rendezvous[MergedPush]):
@@ -233,11 +185,23 @@ class StripedPushes(Rendezvous[MergedPush]):
         if not header.transfer_id and stager.num_received == stager.num_bytes:
             yield requests, False
             return
+        with self.merging(key, header, requests, lambda: stager.is_whole) as merged:
+            yield merged, True
+
+    @contextmanager
+    def merging(
+        self,
+        key: Hashable,
+        header: pb.PushHeader,
+        requests: AsyncIterator[pb.PushRequest],
+        is_whole: Callable[[], bool],
+    ) -> Iterator[MergedPush]:
+        """Provides a `MergedPush`, which stripes may join for the duration of the block."""
         with (
-            closing(MergedPush(requests, lambda: stager.is_whole)) as merged,
+            closing(MergedPush(requests, is_whole)) as merged,
             self.offer((key, header.transfer_id or merged), merged),
         ):
-            yield merged, True
+            yield merged
 
     async def add(
         self,
@@ -257,14 +221,27 @@ class StripedPushes(Rendezvous[MergedPush]):
 
 
 class StripedWatches(Rendezvous[WatchStripes]):
-    """The watches of a leader, or the fetches of a shard, that stripes may join."""
+    """The streams of responses of a leader, a shard or a relay that stripes may join."""
 
     @contextmanager
-    def sending(self, watcher: str | None, request: pb.WatchRequest) -> Iterator[WatchStripes]:
+    def sending(self, watcher: str | None, request: MainRequest) -> Iterator[WatchStripes]:
         """Provides the stripes of a main stream, and ends them with the block."""
         stripes = WatchStripes(request.num_stripes if request.transfer_id else 0)
         with closing(stripes), self.offer((watcher, request.transfer_id or stripes), stripes):
             yield stripes
+
+    async def spread(
+        self,
+        watcher: str | None,
+        request: MainRequest,
+        kind: type[Bulk],
+        messages: AsyncGenerator[Bulk, None],
+    ) -> AsyncGenerator[Bulk, None]:
+        """Yields the main stream of any responses; see `Dealer.spread`."""
+        with self.sending(watcher, request) as stripes:
+            async with aclosing(stripes.spread(kind, messages)) as main:
+                async for message in main:
+                    yield message
 
     async def serve(
         self, watcher: str | None, request: pb.WatchRequest
@@ -276,6 +253,39 @@ class StripedWatches(Rendezvous[WatchStripes]):
                 Reason.NO_PROGRESS,
                 f"the watch of this stripe was not opened within {HELLO_S:g} s; open both at once",
             )
-        async with aclosing(stripes.serve(request.stripe)) as messages:
+        async with aclosing(stripes.serve(request.stripe, pb.WatchResponse)) as messages:
             async for message in messages:
                 yield message
+
+
+class StripedDonations(Rendezvous[tuple[Collector, asyncio.Event]]):
+    """The striped donations of inner state that a leader is receiving, each with its end."""
+
+    @contextmanager
+    def receiving(
+        self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> Iterator[AsyncIterator[pb.RecoverRequest]]:
+        """Provides the messages of all streams of a donation, in order."""
+        if not hello.transfer_id:
+            yield requests
+            return
+        collector = Collector()
+        ended = asyncio.Event()
+        try:
+            with self.offer((hello.learner_id, hello.transfer_id), (collector, ended)):
+                yield collector.gather(requests)
+        finally:
+            ended.set()
+
+    async def add(
+        self, hello: pb.RecoverHello, requests: AsyncIterator[pb.RecoverRequest]
+    ) -> AsyncGenerator[pb.RecoverResponse, None]:
+        """Admits and reads a stripe. Raises DilocoError MALFORMED or RECOVERY_VOID."""
+        if hello.stripe >= MAX_CONNECTIONS:
+            raise malformed(f"a donation has at most {MAX_CONNECTIONS - 1} stripes")
+        if (found := await self.find((hello.learner_id, hello.transfer_id), HELLO_S)) is None:
+            raise DilocoError(Reason.RECOVERY_VOID, "the donation of this stripe is not open")
+        collector, ended = found
+        collector.add(hello.stripe)
+        yield pb.RecoverResponse(waiting=pb.Waiting())
+        await first_of(collector.read(hello.stripe, requests), ended.wait())

@@ -14,6 +14,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.recovery_streams import serve_donor, serve_recipient
 from synchronizer_server.rpc.convert import MAX_FRAGMENTS, check_id
+from synchronizer_server.rpc.limits import MAX_STRIPES
 
 
 async def recover(
@@ -36,11 +37,19 @@ async def recover(
             async for message in messages:
                 yield message
         return
+    if hello.stripe:
+        with engine.limits.hold("stripe", hello.learner_id, MAX_STRIPES):
+            async for message in engine.striped_donations.add(hello, requests):
+                yield message
+        return
     if hello.donor:
         if engine.deps.tape is not None:
             incarnation = incarnation_from(hello.incarnation)
             engine.deps.tape.on_trace(hello.learner_id, incarnation, hello.trace)
-        await serve_donor(engine, hello, requests)
+        with engine.striped_donations.receiving(hello, requests) as merged:
+            await serve_donor(engine, hello, merged)
         return
-    async for message in serve_recipient(engine, hello):
+    state = serve_recipient(engine, hello)
+    main = engine.striped_watches.spread(hello.learner_id, hello, pb.RecoverResponse, state)
+    async for message in main:
         yield message

@@ -8,7 +8,9 @@ from functools import partial
 from typing import NoReturn, Protocol
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
+from decoupled_diloco.rpc.stripes import (
+    STANDBY,
+)
 from decoupled_diloco.rpc.wire import malformed, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import shard_pb2, shard_pb2_grpc
@@ -22,7 +24,11 @@ from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.lanes import Lanes
 from synchronizer_server.rpc.limits import MAX_STRIPES, StreamLimits
 from synchronizer_server.rpc.refusals import Refusals
-from synchronizer_server.rpc.stripes import StripedWatches, WatchStripes
+from synchronizer_server.rpc.stripes import (
+    OFFER,
+    StripedWatches,
+    WatchStripes,
+)
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 from synchronizer_server.shards.session import Shard, not_connected
@@ -52,7 +58,9 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         self, request: shard_pb2.ReadRequest, context: Context
     ) -> AsyncIterator[shard_pb2.ReadResponse]:
         """Sends a version of a range."""
-        async for message in answers(context, self._read(request)):
+        files = self._read(request)
+        main = self._shard.stripes.spread(STANDBY, request, shard_pb2.ReadResponse, files)
+        async for message in answers(context, main):
             yield message
 
     async def Write(
@@ -112,12 +120,21 @@ class RangeHolder(Protocol):
 
 
 class RangeService(rpc.SynchronizerServiceServicer):
-    """Serves ranges and the lanes of recoveries. Every other call belongs to the leader."""
+    """Serves ranges and the lanes of recoveries. Every other call belongs to the leader.
 
-    def __init__(self, holder: RangeHolder, refusals: Refusals) -> None:
+    Args:
+        holder: has the ranges.
+        refusals: records refused calls.
+        stripes: a shard's, because the stripes of its `ShardService` are served here too.
+    """
+
+    def __init__(
+        self, holder: RangeHolder, refusals: Refusals, stripes: StripedWatches | None = None
+    ) -> None:
         self._holder, self._limits = holder, StreamLimits(refusals)
         self._limits.num_learners = self._num_learners
-        self._fetches, self._lanes = StripedWatches(), Lanes(self._limits)
+        self._fetches = stripes or StripedWatches()
+        self._lanes = Lanes(self._limits)
 
     async def Push(
         self, request_iterator: AsyncIterator[pb.PushRequest], context: Context
@@ -176,7 +193,7 @@ class RangeService(rpc.SynchronizerServiceServicer):
         if not request.HasField("fetch"):
             raise _not_leading()
         if request.asks_for_stripes:
-            yield pb.WatchResponse(stripe_offer=pb.StripeOffer(max_connections=MAX_CONNECTIONS))
+            yield pb.WatchResponse(stripe_offer=OFFER)
         elif request.stripe:
             check_id(request.watcher_id, "watcher_id")
             with self._limits.hold("fetch stripe", request.watcher_id, MAX_STRIPES):

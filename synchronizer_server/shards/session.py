@@ -15,7 +15,16 @@ import grpc.aio
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
+from decoupled_diloco.rpc.extra_connections import (
+    ANY_STREAM,
+    DownloadStripes,
+    ExtraConnections,
+)
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
+from decoupled_diloco.rpc.stripes import (
+    MIN_STRIPED_BYTES,
+    STANDBY,
+)
 from decoupled_diloco.rpc.wire import check_count, held_from, malformed, version_from, version_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.records import DAMAGE
@@ -25,6 +34,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update
+from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
 from synchronizer_server.shards.inbox import Inbox
@@ -55,6 +65,7 @@ class Shard:
         store: its files.
         workers: run blocking work.
         dial: opens a channel to another shard.
+        dial_extras: returns extra connections to it. Without it, a copy takes one connection.
         measure: returns the process's address, and its use of the machine.
         checkpoint_every: merges of a fragment between two of its checkpoints.
 
@@ -62,6 +73,7 @@ class Shard:
         ranges: its part of the run; None until a synchronizer has described one.
         run_id: the id of that run.
         session: the connection to its synchronizer, if there is one.
+        stripes: its streams of responses, which stripes may join.
         totals: the bytes that it has moved.
         failure: completes with an error that only a restart can clear.
         scrubber: checks and repairs its files.
@@ -74,10 +86,13 @@ class Shard:
         workers: Workers,
         *,
         dial: Callable[[str], grpc.aio.Channel],
+        dial_extras: Callable[[str], ExtraConnections] | None = None,
         measure: Callable[[], pb.ShardInfo],
         checkpoint_every: int,
     ) -> None:
         self.store, self.workers, self.dial = store, workers, dial
+        self.dial_extras = dial_extras
+        self.stripes = StripedWatches()
         self._measure, self._checkpoint_every = measure, checkpoint_every
         self.ranges: Ranges | None = None
         self.run_id = ""
@@ -188,6 +203,7 @@ class Session(Obeying):
         self._share = Share(hello.shard, hello.num_shards)
         self._loading = asyncio.Lock()
         self._sources: dict[str, grpc.aio.Channel] = {}
+        self._extras: dict[str, ExtraConnections] = {}
         self._described_or_ended = asyncio.Event()
         self.has_committed = False
         self.rounds: Rounds | None = None
@@ -236,6 +252,8 @@ class Session(Obeying):
         self._end(DilocoError(Reason.UNAVAILABLE, "the control stream has ended"))
         while self._sources:
             await self._sources.popitem()[1].close()
+        while self._extras:
+            await self._extras.popitem()[1].aclose()
 
     def _end(self, error: Exception) -> None:
         super()._end(error)
@@ -401,11 +419,28 @@ class Session(Obeying):
         def count(num_bytes: int) -> None:
             self._shard.totals.bytes_copied += num_bytes
 
-        call = shard_pb2_grpc.ShardServiceStub(with_raw_chunks(self._sources[source])).Read(request)
+        responses = self._read_from(source, request, 4 * ranges.num_elements(fragment))
         try:
-            async with aclosing(responses_of(call)) as messages:
+            async with aclosing(responses) as messages:
                 async for file in receive_files(messages, self._share, ranges.num_elements, count):
                     yield file
         except DilocoError as error:
             reason = Reason.STALE_BASE if error.reason is Reason.STORE_LOST else Reason.UNAVAILABLE
             raise DilocoError(reason, f"cannot copy from {source}: {error.message}") from error
+
+    async def _read_from(
+        self, source: str, request: pb.ReadRequest, num_bytes: int
+    ) -> AsyncGenerator[pb.ReadResponse, None]:
+        """Calls another shard's Read, with stripes if about so many bytes cross a long link."""
+        stub = shard_pb2_grpc.ShardServiceStub(with_raw_chunks(self._sources[source]))
+        stripes = DownloadStripes(STANDBY)
+        if num_bytes >= MIN_STRIPED_BYTES and self._shard.dial_extras is not None:
+            if source not in self._extras:
+                self._extras[source] = self._shard.dial_extras(source)
+            extras = await self._extras[source].choose(num_bytes, ANY_STREAM)
+            request.transfer_id = stripes.transfer_id
+            request.num_stripes = stripes.open(extras)
+        async with aclosing(stripes), aclosing(responses_of(stub.Read(request))) as responses:
+            async for response in responses:
+                yield await stripes.resolve(response)
+        stripes.record_success()

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from decoupled_diloco.errors import UsageError
+from decoupled_diloco.rpc.calls import num_calls
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, OptimizerState
 from learner_client.core.progress import note_progress
-from learner_client.transport.calls import num_calls
 from tests.support.synchronizer.fake_learner import Fleet, make_settings, serving
 
 pytestmark = pytest.mark.asyncio

@@ -13,6 +13,10 @@ from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.rpc.channel import open_channel
+from decoupled_diloco.rpc.extra_connections import (
+    DIRECT,
+    connections_for,
+)
 from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.chaos.network.proxy import CutKind, Proxies, Way
@@ -23,7 +27,6 @@ from learner_client.sync.observer import Observer
 from learner_client.sync.push_messages import send
 from learner_client.transport import GrpcTransport
 from learner_client.transport.leaders import LeaderSearch
-from learner_client.transport.stripes import connections_for
 from synchronizer_server.leader import watching
 from tests.support.synchronizer import fake_learner
 from tests.support.synchronizer.fake_learner import (
@@ -70,7 +73,7 @@ class Rig:
         return [getattr(link.state(), f"bytes_{way}") for link in self.links[1:]]
 
     async def send(self, header, payload, offset=0, **options):
-        return await send(self.transport, header, payload, offset, may_stripe=True, **options)
+        return await send(self.transport, header, payload, offset, striping=DIRECT, **options)
 
     async def seed(self):
         payload = bytes(get_codec("fp32").encode(FIRST))
@@ -136,7 +139,7 @@ def test_an_invalid_number_of_connections_is_refused(given):
 async def test_a_long_link_stripes_the_seed_a_push_and_ordered_updates(monkeypatch):
     # A busy machine inflates the first round trips. That would open a fourth connection, which
     # falls idle once the watch measures a shorter one.
-    monkeypatch.setattr("learner_client.transport.stripes.MAX_CONNECTIONS", 3)
+    monkeypatch.setattr("decoupled_diloco.rpc.extra_connections.MAX_CONNECTIONS", 3)
     async with seeded(connections=0, delay_s=0.015) as rig:
         assert len(rig.links) >= 4
         async with contextlib.aclosing(rig.observer.follow()) as copies:
@@ -183,7 +186,7 @@ async def test_a_learner_trains_over_the_connections_that_it_is_given():
 
 @pytest.mark.asyncio
 async def test_a_short_link_uses_one_connection(monkeypatch):
-    monkeypatch.setattr("learner_client.transport.stripes.LONG_ROUND_TRIP_S", 5.0)
+    monkeypatch.setattr("decoupled_diloco.rpc.extra_connections.LONG_ROUND_TRIP_S", 5.0)
     async with seeded(connections=0) as rig:
         rig.check_held(await rig.observer.catch_up())
         assert len(rig.links) == 2

@@ -17,7 +17,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.identity import Identity, Proof, Role
-from synchronizer_server.rpc.access import RULES
+from synchronizer_server.rpc.access import RULES, is_for_stripes
 from tests.support.fuzz.calls import WENT, Answer, path_of
 from tests.support.fuzz.fleet import STRANGERS, World
 from tests.support.fuzz.mutate import decoded
@@ -114,9 +114,10 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
     if caller.identity is None:
         return None
     rule = RULES[path_of(method)]
-    if caller.identity.role not in rule.roles:
-        return Reason.PERMISSION_DENIED
     message = decoded(GetMessageClass(method.input_type), messages[0]) if messages else None
+    may_be_stripe = message is None or is_for_stripes(message)
+    if caller.identity.role not in rule.roles | (rule.stripe_roles if may_be_stripe else set()):
+        return Reason.PERMISSION_DENIED
     speaker = None if message is None else rule.learner_id_of(message)
     speaks_for_itself = (caller.identity.role, caller.identity.name) == (Role.LEARNER, speaker)
     return None if speaker is None or speaks_for_itself else Reason.IDENTITY_MISMATCH

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.rotating import ChannelStubs, RotatingConnection
 from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2
 from diloco_fleet.local.plan import free_ports
-from learner_client.transport.rotating import ChannelStubs, RotatingConnection
 
 
 @pytest.fixture

@@ -11,13 +11,13 @@ from typing import Any, Final, TypeVar
 import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.calls import count_call
 from decoupled_diloco.rpc.channel import ChannelOpener, error_from_rpc, open_channel, parse_address
 from decoupled_diloco.rpc.raw_chunks import with_raw_chunks
 from decoupled_diloco.rpc.transport_errors import DEAD_CONNECTION
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2_grpc
-from learner_client.transport.calls import count_call
 
 T = TypeVar("T")
 

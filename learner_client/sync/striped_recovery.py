@@ -1,0 +1,118 @@
+"""Sends and receives inner state over several connections.
+
+A recovery is striped only if the learner's pushes are, so it never outnumbers them on a busy link.
+It has connections of its own, so that they do not queue behind it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+
+from decoupled_diloco.codecs import codec_in_force, get_codec
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.extra_connections import (
+    ANY_STREAM,
+    DownloadStripes,
+    ExtraConnection,
+    extra_connections,
+)
+from decoupled_diloco.rpc.stripes import Dealer, new_transfer_id
+from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.state.grants import Grant
+from learner_client.sync.link import LearnerLink
+from learner_client.transport.tasks import cancel
+
+Requests = AsyncGenerator[pb.RecoverRequest, None]
+Responses = AsyncGenerator[pb.RecoverResponse, None]
+
+
+async def receive(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:
+    """Like `Transport.recover`, for a recipient. Raises TRUNCATED if a stripe is lost."""
+    stripes = DownloadStripes(link.identity.learner_id, incarnation_to(grant.incarnation))
+    async with _connections(link, grant) as extras, aclosing(stripes):
+        if extras:
+            named = pb.RecoverHello(
+                transfer_id=stripes.transfer_id, num_stripes=stripes.open(extras)
+            )
+            requests = _with_hello(requests, named)
+        async with aclosing(link.transport.recover(requests)) as responses:
+            async for response in responses:
+                yield await stripes.resolve(response)
+
+
+async def donate(link: LearnerLink, grant: Grant, requests: Requests) -> Responses:
+    """Like `Transport.recover`, for a donor."""
+    named = pb.RecoverHello(
+        learner_id=link.identity.learner_id,
+        incarnation=incarnation_to(grant.incarnation),
+        transfer_id=new_transfer_id(),
+    )
+    async with _connections(link, grant) as extras:
+        dealer = Dealer(len(extras))
+        if extras:
+            requests = dealer.spread(pb.RecoverRequest, _with_hello(requests, named))
+        senders = [
+            asyncio.create_task(_send_stripe(extra, number, named, dealer))
+            for number, extra in enumerate(extras, 1)
+        ]
+        try:
+            async with aclosing(link.transport.recover(requests)) as responses:
+                async for response in responses:
+                    yield response
+        finally:
+            dealer.close()
+            await cancel(*senders)
+
+
+@asynccontextmanager
+async def _connections(link: LearnerLink, grant: Grant) -> AsyncIterator[list[ExtraConnection]]:
+    layout = link.exchange.layout
+    if layout is None or (pool := extra_connections(link.transport)) is None:
+        yield []
+        return
+    codec = get_codec(codec_in_force(grant.settings.codec_up))
+    _, push_bytes = codec.payload_bounds(max(x.num_elements for x in layout.fragments))
+    async with aclosing(pool.separate()) as own:
+        yield await own.choose(push_bytes, ANY_STREAM)
+
+
+async def _with_hello(requests: Requests, fields: pb.RecoverHello) -> Requests:
+    async with aclosing(requests):
+        async for request in requests:
+            if request.HasField("hello"):
+                request.hello.MergeFrom(fields)
+            yield request
+
+
+async def _send_stripe(
+    extra: ExtraConnection, number: int, named: pb.RecoverHello, dealer: Dealer
+) -> None:
+    """Takes chunks only once the leader has admitted the stripe, so a refusal loses none."""
+    admitted: asyncio.Future[bool] = asyncio.Future()
+
+    def answer(*, is_admitted: bool) -> None:
+        if not admitted.done():
+            admitted.set_result(is_admitted)
+
+    async def requests() -> Requests:
+        hello = pb.RecoverHello(stripe=number)
+        hello.MergeFrom(named)
+        yield pb.RecoverRequest(hello=hello)
+        if not await admitted:
+            return
+        async with aclosing(dealer.serve(number, pb.RecoverRequest)) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    call = extra.calls.stream(lambda link: link.synchronizer.Recover(requests()))
+    try:
+        async with aclosing(call) as responses:
+            async for _ in responses:
+                answer(is_admitted=True)
+    except DilocoError as error:
+        extra.record_failure(error)
+    finally:
+        answer(is_admitted=False)  # gRPC does not end the requests of a refused call.
