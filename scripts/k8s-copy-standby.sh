@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Brings what a synchronizer in another datacenter needs from the hub to its cluster: its certificate, which is
+# Brings what a synchronizer in another datacenter needs from the hub to its cluster: its certificates, which are
 # issued and renewed in the hub, and the secrets that all synchronizers share. It takes a new certificate without
 # a restart; run this again before it runs out.
 #
@@ -17,12 +17,17 @@ hub=$1 there=$2 namespace=${3:-diloco}
 # Create the namespace only if it is missing. Applying it would remove the overlay's labels.
 kubectl --context "$there" get namespace "$namespace" >/dev/null 2>&1 ||
     kubectl --context "$there" create namespace "$namespace" >/dev/null
-for name in synchronizer synchronizer-2-tls; do
+names=(synchronizer synchronizer-2-tls)
+shards=synchronizer-2-shard-tls
+if [[ $(kubectl --context "$hub" --namespace "$namespace" get secret $shards --ignore-not-found --output name) == "secret/$shards" ]]; then
+    names+=("$shards")
+fi
+for name in "${names[@]}"; do
     # Copy only the data. The Secret's metadata is of no use in the other cluster.
     if ! files=$(kubectl --context "$hub" --namespace "$namespace" get secret "$name" --output \
         'go-template={{range $key, $value := .data}}{{printf "  %s: %s\n" $key $value}}{{end}}'); then
-        echo "error: the hub has no Secret $name in namespace $namespace: is it overlays/hub-standby, and is" \
-            "Certificate synchronizer-2 ready?" >&2
+        echo "error: the hub has no Secret $name in namespace $namespace: is it overlays/hub-standby or a chart" \
+            "with standby.datacenter, and is the certificate of synchronizer-2 issued?" >&2
         exit 1
     fi
     printf 'apiVersion: v1\nkind: Secret\nmetadata:\n  name: %s\ndata:\n%s\n' "$name" "$files" |

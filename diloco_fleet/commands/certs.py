@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.security.identity import Role, check_site
@@ -143,6 +144,11 @@ def issue_command(
     help="one certificate for a site's N relays, at the hosts relay-SITE and relay-SITE-0, "
     "relay-SITE-1, ...; repeatable",
 )  # fmt: skip
+@click.option(
+    "--shards", "num_shards", type=IntegerRange(min=1, max=MAX_SHARDS), default=1, metavar="N",
+    help="one certificate NAME-shard for the N shards of each synchronizer, at the hosts "
+    "NAME-shard-0, NAME-shard-1, ... and at each --host",
+)  # fmt: skip
 @click.option("--host", "hosts", multiple=True, help="extra host of every synchronizer; repeatable")
 @click.option("--redis-host", "redis_hosts", multiple=True, help="extra host of Redis; repeatable")
 @click.option(
@@ -158,6 +164,7 @@ def fleet_command(
     hosts: tuple[str, ...],
     *,
     relays: tuple[str, ...],
+    num_shards: int,
     redis_hosts: tuple[str, ...],
     days: float,
     root: Path,
@@ -165,12 +172,14 @@ def fleet_command(
 ) -> None:
     """Issue all credentials for a fleet on one machine, keeping the valid ones.
 
-    Creates the CA, the Redis password, and certificates for the synchronizers, the relays, the
+    Creates the CA, the Redis password, and certificates for the synchronizers, shards, relays and
     learners, Redis, viewer/evaluator and operator/operator. Also creates synchronizer/denied and,
     with relays, relay/denied, which are empty deny lists for --denied-file. Run it again to renew
     certificates or to add learners.
     """
     servers = {Principal(Role.SYNCHRONIZER, name): hosts for name in synchronizers}
+    if num_shards > 1:
+        servers.update(_shards(name, num_shards, hosts) for name in synchronizers)
     servers.update(map(_relays, relays))
     clients = [principal for text in learners for principal in _learners(text)]
     clients += [Principal(Role.VIEWER, "evaluator"), Principal(Role.OPERATOR, "operator")]
@@ -189,6 +198,15 @@ def _learners(text: str) -> list[Principal]:
     """Reads ``PREFIX=N``."""
     prefix, count = _counted(text, "--learners", "PREFIX", _MOST_LEARNERS, "learner=3")
     return [Principal.parse(f"{Role.LEARNER}/{prefix}-{index}") for index in range(count)]
+
+
+def _shards(
+    synchronizer: str, count: int, hosts: tuple[str, ...]
+) -> tuple[Principal, tuple[str, ...]]:
+    """The hosts are the names of the shards in the chart, with its router and without."""
+    name = f"{synchronizer}-shard"
+    pods = [f"{name}-{index}" for index in range(count)]
+    return Principal(Role.SYNCHRONIZER, name), (*pods, *(f"{x}.{name}" for x in pods), *hosts)
 
 
 def _relays(text: str) -> tuple[Principal, tuple[str, ...]]:

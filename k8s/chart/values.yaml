@@ -103,6 +103,28 @@ synchronizer:
   shardStorage: 5Gi
   # The shards' resources, if they differ from the synchronizer's.
   shardResources: {}
+  # The shards' own variables, such as DILOCO_MAX_PEER_STREAMS.
+  shardEnv: []
+  # Seconds in which a stopping synchronizer or shard checks and repairs its store.
+  graceSeconds: 60
+
+# Lets other clusters reach all shards through one more load balancer, instead of through the leader.
+# Set it in every release. The values under `hub` apply to its Service too. It also takes resources,
+# nodeSelector, tolerations and podAnnotations.
+router:
+  enabled: false
+  # Role `datacenter`: the DNS name of the hub's Service `router`.
+  address: ""
+  # HAProxy 2.6 or later, with a shell.
+  image: haproxy:3.2
+  replicas: 2
+
+# A third synchronizer with its shards, outside the hub. It needs the router. Set it in every release.
+standby:
+  # The datacenter whose release runs it.
+  datacenter: ""
+  # The DNS name of that release's Service `standby-router`.
+  address: ""
 
 # Sums the pushes of this datacenter's learners and fetches each update once, so that the link to the
 # hub carries one learner's traffic. It runs synchronizer.image. With cert-manager, set both values in
@@ -118,6 +140,8 @@ evaluator:
   storage: 5Gi
   # A folder in object storage that also receives the model, such as s3://bucket/model.
   uploadTo: ""
+  # Seconds in which a stopped evaluator writes the model.
+  graceSeconds: 120
 
 redis:
   image: redis:7-bookworm

@@ -10,6 +10,7 @@ import pytest
 from tests.compatibility.charts import lasting_fields, schema_entries
 from tests.compatibility.versions import NEWEST, recorded, releases_from
 from tests.support.deploy.chart import CHART, IMAGE, render_text
+from tests.support.deploy.manifests import of_kind, walk
 
 READINGS = {
     release: json.loads((recorded(release) / "chart/readings.json").read_text())
@@ -59,3 +60,17 @@ def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
         [x for x in render_text(values, each) if x["kind"] != "Secret"] for each in (chart, CHART)
     )
     assert reused == fresh
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("release", READINGS)
+def test_a_sharded_hub_exposes_only_its_synchronizers(release, reusing):
+    values = {"image": IMAGE, "role": "hub", "datacenters": {"dc-a": 2}, "tls": {"mode": "secrets"}}
+    for chart in (CHART, reusing[release]):
+        resources = render_text(json.dumps(values | {"synchronizer": {"shards": 2}}), chart)
+        exposed = {
+            x["metadata"]["name"]
+            for x in of_kind(resources, "Service", "NetworkPolicy")
+            if "type" in x["spec"] or any(walk(x["spec"].get("ingress"), "ipBlock"))
+        }
+        assert exposed == {"synchronizer-0", "synchronizer-1", "synchronizer-from-outside"}

@@ -34,7 +34,7 @@ SURFACE = {
     "doctor": "--address --run-dir --role --device --model --embedding --step-seconds "
     "--probe-seconds --island --wait-seconds --json " + SECURITY,
     "relay": "--site --synchronizer --run-id --address --advertise --health-address --known-tokens "
-    "--denied-file --threads --log-format " + SECURITY,
+    "--denied-file --max-peer-streams --peer-message-rate --threads --log-format " + SECURITY,
     "snapshot": "--wait --timeout --run-dir --address " + SECURITY,
     "quorum": "--run-dir --address " + SECURITY,
     "drain": "--reason --run-dir --address " + SECURITY,
@@ -42,7 +42,8 @@ SURFACE = {
     "certs init": "--name --days --dir --keep --overwrite",
     "certs issue": "--host --init --days --dir --keep --overwrite",
     "certs token": "--dir --keep --overwrite",
-    "certs fleet": "--synchronizer --learners --relays --host --redis-host --renew --days --dir",
+    "certs fleet": "--synchronizer --learners --relays --shards --host --redis-host --renew "
+    "--days --dir",
     "certs secrets": "--learners --dir",
     "promote": "--lost-hub --yes --timeout --run-dir --address " + SECURITY,
     "chaos list": "",

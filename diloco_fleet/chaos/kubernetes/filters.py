@@ -181,7 +181,8 @@ class FilterBarrier:
         """Returns the name under which every cluster reaches a process; empty if it has none."""
         if name == REDIS:
             return self._fleet.workload(name)
-        return self._fleet.stable_pod(name) if _serves(name) and not is_shard(name) else ""
+        # A shard has such a name only with the router. The filter skips one that does not resolve.
+        return self._fleet.stable_pod(name) if _serves(name) else ""
 
     def _live_pods(self, names: Iterable[str]) -> list[tuple[Cluster, Object]]:
         return [

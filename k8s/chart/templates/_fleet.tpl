@@ -10,7 +10,28 @@
 {{- define "diloco.hasTotalTokens" }}{{ if ne (toString ((.Values.run).total_tokens | default 0)) "0" }}true{{ end }}{{ end }}
 {{- define "diloco.pinsHosts" }}{{ if and (eq .Values.role "all") .Values.redis.sentinel }}true{{ end }}{{ end }}
 {{- define "diloco.secretName" }}{{ .Values.existingSecret | default "synchronizer" }}{{ end }}
-{{- define "diloco.addresses" }}synchronizer-0:50051,synchronizer-1:50051{{ end }}
+{{- define "diloco.isRouted" }}{{ if (.Values.router).enabled }}true{{ end }}{{ end }}
+{{- define "diloco.standbyDatacenter" }}{{ (.Values.standby).datacenter | default "" }}{{ end }}
+{{- define "diloco.hasStandby" }}{{ if and (eq .Values.role "datacenter") (eq .Values.datacenter (include "diloco.standbyDatacenter" .)) }}true{{ end }}{{ end }}
+{{- define "diloco.hasSynchronizers" }}{{ or (include "diloco.hasHub" .) (include "diloco.hasStandby" .) }}{{ end }}
+{{- define "diloco.addresses" }}{{ include "diloco.allSynchronizers" . | fromJsonArray | join ":50051," }}:50051{{ end }}
+
+{{/* The synchronizers of the run, and those of a release that has any, as JSON. */}}
+{{- define "diloco.allSynchronizers" }}
+{{- list "synchronizer-0" "synchronizer-1" (and (include "diloco.standbyDatacenter" .) "synchronizer-2") | compact | toJson }}
+{{- end }}
+{{- define "diloco.ownSynchronizers" }}
+{{- ternary (list "synchronizer-0" "synchronizer-1") (list "synchronizer-2") (empty (include "diloco.hasStandby" .)) | toJson }}
+{{- end }}
+
+{{/* The pods of a synchronizer's shards, as JSON. Arguments: the root context, synchronizer. */}}
+{{- define "diloco.shardsOf" }}
+{{- $pods := list }}
+{{- if include "diloco.hasShards" (first .) }}
+{{- range (first .).Values.synchronizer.shards | int | until }}{{ $pods = append $pods (printf "%s-shard-%d" (last $) .) }}{{ end }}
+{{- end }}
+{{- toJson $pods }}
+{{- end }}
 
 {{/* The number of learners of every datacenter of the run, as JSON. */}}
 {{- define "diloco.datacenters" }}

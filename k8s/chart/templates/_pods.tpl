@@ -39,6 +39,7 @@ automountServiceAccountToken: false
 {{- $root := index . 0 }}
 {{- $component := index . 1 }}
 {{- $own := index . 2 }}
+{{- $graces := dict "redis" 30 "evaluator" 120 "learner" (add 10 (include "diloco.stopTimeout" $root)) }}
 {{- $user := ternary 999 10001 (eq $component "redis") -}}
 serviceAccountName: {{ $component }}
 automountServiceAccountToken: false
@@ -49,7 +50,7 @@ shareProcessNamespace: true
 {{- if $root.Values.priorityClasses }}
 priorityClassName: {{ $root.Release.Namespace }}-{{ ternary "learner" "synchronizer" (has $component (list "learner" "evaluator")) }}
 {{- end }}
-terminationGracePeriodSeconds: {{ get (dict "redis" 30 "evaluator" 120 "learner" (add 10 (include "diloco.stopTimeout" $root))) $component | default 60 }}
+terminationGracePeriodSeconds: {{ $own.graceSeconds | default (get $graces $component) | default 60 | int }}
 securityContext:
   runAsNonRoot: true
   runAsUser: {{ $user }}

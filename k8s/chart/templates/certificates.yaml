@@ -52,12 +52,14 @@ metadata:
   {{- include "diloco.metadata" (list . "diloco" "") | nindent 2 }}
 spec:
   ca: {secretName: diloco-ca}
-{{- range $name := list "synchronizer-0" "synchronizer-1" }}
+{{- range $name := include "diloco.allSynchronizers" . | fromJsonArray }}
 {{- include "diloco.certificate" (dict "root" $ "name" $name "identity" (print "synchronizer/" $name) "hosts" (list $name "localhost")) }}
 {{- if include "diloco.hasShards" $ }}
 {{- $shard := print $name "-shard" }}
 {{- $hosts := list }}
-{{- range until (int $.Values.synchronizer.shards) }}{{ $hosts = append $hosts (printf "%s-%d.%s" $shard . $shard) }}{{ end }}
+{{- $pods := include "diloco.shardsOf" (list $ $name) | fromJsonArray }}
+{{- range $pods }}{{ $hosts = append $hosts (printf "%s.%s" . $shard) }}{{ end }}
+{{- if include "diloco.isRouted" $ }}{{ $hosts = concat $hosts $pods }}{{ end }}
 {{- include "diloco.certificate" (dict "root" $ "name" $shard "identity" (print "synchronizer/" $shard) "hosts" $hosts) }}
 {{- end }}
 {{- end }}

@@ -20,7 +20,7 @@ data:
   {{ . }}: {{ get $kept . | default (randAlphaNum 64 | b64enc) }}
   {{- end }}
 {{- end }}
-{{- if and (include "diloco.hasTls" .) (or (include "diloco.hasHub" .) (include "diloco.hasRelay" .)) }}
+{{- if and (include "diloco.hasTls" .) (or (include "diloco.hasSynchronizers" .) (include "diloco.hasRelay" .)) }}
 ---
 apiVersion: v1
 kind: ConfigMap

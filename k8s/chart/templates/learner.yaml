@@ -74,7 +74,7 @@ args:
 env:
   - {name: LEARNER_INDEX, value: "{{ .index }}"}
   - {name: DILOCO_LEARNER_ID, value: "{{ $v.datacenter }}-$(LEARNER_INDEX)"}
-  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" . | quote }}}
+  - {name: DILOCO_ADDRESS, value: {{ include "diloco.addresses" .root | quote }}}
   {{- if include "diloco.hasRelay" .root }}
   - {name: DILOCO_SITE, value: {{ quote $v.datacenter }}}
   {{- end }}
@@ -298,18 +298,5 @@ spec:
   publishNotReadyAddresses: true
   selector:
     {{- include "diloco.selector" "learner" | nindent 4 }}
-{{- end }}
-{{- if eq .Values.role "datacenter" }}
-{{- range $index, $address := .Values.hub.addresses }}
----
-# An alias under the name that the synchronizer advertises and has in its certificate.
-apiVersion: v1
-kind: Service
-metadata:
-  {{- include "diloco.metadata" (list $ (print "synchronizer-" $index) "") | nindent 2 }}
-spec:
-  type: ExternalName
-  externalName: {{ quote $address }}
-{{- end }}
 {{- end }}
 {{- end }}

@@ -28,14 +28,16 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* A rule for gRPC with other clusters. Arguments: from or to, networks. */}}
+{{- /* A rule for other clusters. Arguments: from or to, networks, and TCP ports if not only gRPC's. */}}
 {{- define "diloco.remoteRule" -}}
 - {{ index . 0 }}:
     {{- range index . 1 }}
     - ipBlock: {cidr: {{ quote . }}}
     {{- end }}
   ports:
-    - {protocol: TCP, port: 50051}
+    {{- range slice . 2 | default (list 50051) }}
+    - {protocol: TCP, port: {{ . }}}
+    {{- end }}
 {{- end }}
 
 {{- if .Values.networkPolicy.enabled }}
@@ -67,7 +69,7 @@ spec:
 {{- include "diloco.policy" (list $ $client (include "diloco.components" (list $client)) "Ingress" "Egress") }}
   egress:
     {{- include "diloco.rule" (list "to" $synchronizers 50051) | nindent 4 }}
-    {{- if and (include "diloco.hasHub" $) (include "diloco.hasShards" $) }}
+    {{- if and (include "diloco.hasSynchronizers" $) (include "diloco.hasShards" $) }}
     {{- include "diloco.rule" (list "to" $shards 50051) | nindent 4 }}
     {{- end }}
 {{- end }}
@@ -92,7 +94,7 @@ spec:
   {{- end }}
 {{- end }}
 
-{{- if and $v.learner.hostNetwork (or (eq $v.role "all") $relay) }}
+{{- if and $v.learner.hostNetwork (or (eq $v.role "all") $relay (include "diloco.hasStandby" .)) }}
 {{- include "diloco.policy" (list . "from-nodes" (include "diloco.components" (list "synchronizer" "shard" "relay")) "Ingress") }}
   # Learners on their nodes' network match no pod selector.
   ingress:
@@ -104,7 +106,9 @@ spec:
 {{- include "diloco.policy" (list . "learner-to-hub" (include "diloco.components" (list "learner" $relay)) "Egress") }}
   egress:
     {{- include "diloco.remoteRule" (list "to" $v.hub.networks) | nindent 4 }}
-{{- else }}
+{{- end }}
+
+{{- if include "diloco.hasSynchronizers" . }}
 {{- include "diloco.policy" (list . "synchronizer" $synchronizers "Ingress" "Egress") }}
   ingress:
     {{- include "diloco.rule" (list "from" (include "diloco.components" (list "learner" "evaluator" "synchronizer" $relay)) 50051) | nindent 4 }}
@@ -131,6 +135,29 @@ spec:
     {{- include "diloco.remoteRule" (list "from" $v.hub.allowFrom) | nindent 4 }}
 {{- end }}
 
+{{- with include "diloco.portsOf" (include "diloco.ownRoutes" .) | fromJson }}
+{{- $ports := values . | sortAlpha }}
+{{- $servers := list (and (include "diloco.hasShards" $) "shard") (and (include "diloco.hasStandby" $) "synchronizer") (and .redis "redis") }}
+{{- $routed := include "diloco.components" $servers }}
+{{- $routers := include "diloco.components" (list "router") }}
+{{- include "diloco.policy" (list $ "router" $routers "Ingress" "Egress") }}
+  ingress:
+    {{- include "diloco.remoteRule" (concat (list "from" $v.hub.allowFrom) $ports) | nindent 4 }}
+  egress:
+    {{- include "diloco.rule" (concat (list "to" $routed) $ports) | nindent 4 }}
+{{- include "diloco.policy" (list $ "from-router" $routed "Ingress") }}
+  ingress:
+    {{- include "diloco.rule" (concat (list "from" $routers) $ports) | nindent 4 }}
+{{- end }}
+
+{{- if and (include "diloco.standbyDatacenter" .) (include "diloco.hasSynchronizers" .) }}
+{{- $ports := concat (list 50051) (ternary $redisPorts list (and (eq $v.role "datacenter") (empty $v.redis.external.url))) }}
+{{- include "diloco.policy" (list . "to-other-replicas" (include "diloco.components" (list "synchronizer" "shard" "evaluator")) "Egress") }}
+  # Either cluster may lead.
+  egress:
+    {{- include "diloco.remoteRule" (concat (list "to" $v.hub.networks) $ports) | nindent 4 }}
+{{- end }}
+
 {{- if include "diloco.hasRedis" . }}
 {{- include "diloco.policy" (list . "redis" $redis "Ingress" "Egress") }}
   ingress:
@@ -142,13 +169,13 @@ spec:
   {{- end }}
 {{- end }}
 
-{{- if and (include "diloco.hasHub" .) (include "diloco.hasShards" .) }}
+{{- if and (include "diloco.hasSynchronizers" .) (include "diloco.hasShards" .) }}
 {{- include "diloco.policy" (list . "shard" $shards "Ingress" "Egress") }}
   ingress:
     {{- include "diloco.rule" (list "from" (include "diloco.components" (list "learner" "evaluator" "shard" $relay)) 50051) | nindent 4 }}
   egress:
     {{- include "diloco.rule" (list "to" $shards 50051) | nindent 4 }}
-{{- range list "synchronizer-0" "synchronizer-1" }}
+{{- range include "diloco.ownSynchronizers" . | fromJsonArray }}
 {{- $pod := print $fleet "\n  statefulset.kubernetes.io/pod-name: " . }}
 {{- $ownShards := print $fleet "\n  decoupled-diloco/shard-of: " . }}
 {{- include "diloco.policy" (list $ (print "shards-from-" .) $ownShards "Ingress") }}

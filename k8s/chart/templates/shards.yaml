@@ -41,18 +41,39 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{- if and (include "diloco.hasHub" .) (include "diloco.hasShards" .) }}
-{{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" }}
+{{- if and (include "diloco.hasSynchronizers" .) (include "diloco.hasShards" .) }}
+{{- $own := pick .Values.synchronizer "resources" "nodeSelector" "tolerations" "graceSeconds" }}
+{{- with .Values.synchronizer.shardEnv }}{{ $_ := set $own "env" . }}{{ end }}
 {{- with .Values.synchronizer.shardResources }}{{ $_ := set $own "resources" . }}{{ end }}
 {{- if include "diloco.snapshots" . }}
 {{- /* Shards write their parts of a snapshot, with the synchronizer's credentials and volumes. */}}
 {{- $own = merge $own (pick .Values.synchronizer "envFrom" "volumes" "volumeMounts" "serviceAccountAnnotations") }}
+{{- $given := list }}
+{{- range $own.env }}{{ $given = append $given .name }}{{ end }}
 {{- range .Values.synchronizer.env }}
-{{- if not (hasPrefix "DILOCO_" .name) }}{{ $_ := set $own "env" (append ($own.env | default list) .) }}{{ end }}
+{{- if not (or (hasPrefix "DILOCO_" .name) (has .name $given)) }}{{ $_ := set $own "env" (append ($own.env | default list) .) }}{{ end }}
 {{- end }}
 {{- end }}
-{{- range $of, $other := dict "synchronizer-0" "synchronizer-1" "synchronizer-1" "synchronizer-0" }}
+{{- range $of := include "diloco.ownSynchronizers" . | fromJsonArray }}
+{{- $other := ternary "synchronizer-1" "synchronizer-0" (eq $of "synchronizer-0") }}
 {{- $name := print $of "-shard" }}
+{{- if include "diloco.isRouted" $ }}
+{{- range include "diloco.shardsOf" (list $ $of) | fromJsonArray }}
+---
+# Gives one pod an address that never changes, and a name that other clusters can have too.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "diloco.metadata" (list $ . "shard") | nindent 2 }}
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "diloco.selector" "shard" | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ . }}
+  ports:
+    - {name: grpc, port: 50051, targetPort: grpc}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -48,7 +48,11 @@ limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
 {{- end }}
 
 {{- define "diloco.synchronizerContainer" }}
-{{- $external := .Values.redis.external -}}
+{{- $external := .Values.redis.external }}
+{{- $third := "" }}
+{{- if include "diloco.standbyDatacenter" . }}
+{{- $third = ternary ",synchronizer-2:50051" ",synchronizer-1:50051" (eq .Values.role "hub") }}
+{{- end -}}
 name: synchronizer
 image: {{ include "diloco.synchronizerImage" . | quote }}
 command: [sh, -c]
@@ -61,7 +65,7 @@ args:
     exec diloco-synchronizer serve \
       --config=/var/lib/diloco/run/synchronizer.toml \
       --trainer-json-file=/var/lib/diloco/run/trainer.json \
-      --advertise="$POD_NAME:50051" --peers="$peer:50051"
+      --advertise="$POD_NAME:50051" --peers="$peer:50051{{ $third }}"
 env:
   - name: POD_NAME
     valueFrom:
@@ -83,8 +87,9 @@ env:
   {{- end }}
   {{- include "diloco.redisVariables" . | nindent 2 }}
   {{- if include "diloco.hasShards" . }}
+  {{- $domain := ternary ".$(POD_NAME)-shard" "" (empty (include "diloco.isRouted" .)) }}
   - name: DILOCO_SHARD_ADDRESSES
-    value: {{ range until (int .Values.synchronizer.shards) }}{{ if . }},{{ end }}$(POD_NAME)-shard-{{ . }}.$(POD_NAME)-shard:50051{{ end }}
+    value: {{ range until (int .Values.synchronizer.shards) }}{{ if . }},{{ end }}$(POD_NAME)-shard-{{ . }}{{ $domain }}:50051{{ end }}
   {{- end }}
 ports:
   - {name: grpc, containerPort: 50051}
@@ -137,7 +142,12 @@ metadata:
     {{- end }}
 spec:
   serviceName: synchronizer
+  {{- if include "diloco.hasStandby" . }}
+  replicas: 1
+  ordinals: {start: 2}
+  {{- else }}
   replicas: 2
+  {{- end }}
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
@@ -207,7 +217,7 @@ spec:
           projected:
             defaultMode: 288
             sources:
-              {{- range list "synchronizer-0" "synchronizer-1" }}
+              {{- range include "diloco.ownSynchronizers" . | fromJsonArray }}
               {{- include "diloco.projectedCertificate" (list (print . "-tls") . false) | nindent 14 }}
               {{- end }}
         {{- end }}
@@ -229,7 +239,7 @@ spec:
   {{- include "diloco.claimTemplates" (list . "state" $own.storage) | nindent 2 }}
 {{- end }}
 
-{{- if include "diloco.hasHub" . }}
+{{- if include "diloco.hasSynchronizers" . }}
 {{- $own := .Values.synchronizer }}
 {{ include "diloco.synchronizerSet" . }}
 ---
@@ -246,7 +256,7 @@ spec:
   ports:
     - {name: grpc, port: 50051, targetPort: grpc}
     - {name: http, port: 8080, targetPort: http}
-{{- range $name := list "synchronizer-0" "synchronizer-1" }}
+{{- range $name := include "diloco.ownSynchronizers" . | fromJsonArray }}
 ---
 apiVersion: v1
 kind: Service

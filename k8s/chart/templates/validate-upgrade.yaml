@@ -8,7 +8,7 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- $fleet := "--selector app.kubernetes.io/part-of=decoupled-diloco" }}
 {{- $stop := printf "Stop it with `%s delete job,statefulset %s --cascade=foreground`, which keeps the stores, and try again" $kubectl $fleet }}
 
-{{- if include "diloco.hasHub" . }}
+{{- if include "diloco.hasSynchronizers" . }}
 {{- $sets := include "diloco.live" (list . "apps/v1" "StatefulSet") | fromJson }}
 {{- with $sets.synchronizer }}
 {{- /* Otherwise the next synchronizer to restart would disagree with the other one. */}}
@@ -22,7 +22,7 @@ An upgrade that cannot succeed must therefore fail here, before anything is appl
 {{- if and $sets.redis (ne (eq ($sets.redis.spec.podManagementPolicy | default "") "Parallel") (not (empty $v.redis.sentinel))) }}
 {{- fail (print "redis.sentinel differs from that of the running fleet. " $stop) }}
 {{- end }}
-{{- range $name, $key := dict "synchronizer" "storage" "synchronizer-0-shard" "shardStorage" "synchronizer-1-shard" "shardStorage" "redis" "" }}
+{{- range $name, $key := dict "synchronizer" "storage" "synchronizer-0-shard" "shardStorage" "synchronizer-1-shard" "shardStorage" "synchronizer-2-shard" "shardStorage" "redis" "" }}
 {{- with get $sets $name }}
 {{- $claim := (first .spec.volumeClaimTemplates).spec }}
 {{- $class := $claim.storageClassName | default "" }}

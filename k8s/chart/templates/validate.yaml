@@ -21,12 +21,14 @@
 {{- if not (regexMatch `^$|^rediss?(\+sentinel|\+cluster)?://\S+$` ($v.redis.external.url | default "")) }}
 {{- fail "redis.external.url is not a Redis URL; give one such as redis://host:6379, or see docs/redis.md" }}
 {{- end }}
-{{- range $v.hub.addresses }}
+{{- range $value, $addresses := dict "hub.addresses" $v.hub.addresses "router.address" (compact (list ($v.router).address)) "standby.address" (compact (list ($v.standby).address)) }}
+{{- range $addresses }}
 {{- if not (regexMatch `^[a-z0-9.-]*[a-z][a-z0-9.-]*$` .) }}
-{{- fail (printf "hub.addresses has %q; give a DNS name in lower case, without a port, and no IP address" .) }}
+{{- fail (printf "%s has %q; give a DNS name in lower case, without a port, and no IP address" $value .) }}
 {{- end }}
 {{- end }}
-{{- if and $v.learner.hostNetwork $v.networkPolicy.enabled (not $v.networkPolicy.nodes) (or (eq $v.role "all") (include "diloco.hasRelay" .)) }}
+{{- end }}
+{{- if and $v.learner.hostNetwork $v.networkPolicy.enabled (not $v.networkPolicy.nodes) (or (eq $v.role "all") (include "diloco.hasRelay" .) (include "diloco.hasStandby" .)) }}
 {{- fail "the network policies would block learners with learner.hostNetwork; set networkPolicy.nodes to their nodes' networks, as in [10.0.0.0/16]" }}
 {{- end }}
 {{- $locations := dict "snapshots.location" (include "diloco.snapshots" .) "checkpoints.location" ($v.checkpoints).location "evaluator.uploadTo" $v.evaluator.uploadTo }}
@@ -36,7 +38,7 @@
 {{- fail (printf "the network policies would block %s; set networkPolicy.allowHttps or networkPolicy.egress" $name) }}
 {{- end }}
 {{- else if $location }}
-{{- range $workload, $writes := dict "learner" (include "diloco.hasLearners" $) "synchronizer" (and (include "diloco.hasHub" $) (eq $name "snapshots.location")) }}
+{{- range $workload, $writes := dict "learner" (include "diloco.hasLearners" $) "synchronizer" (and (include "diloco.hasSynchronizers" $) (eq $name "snapshots.location")) }}
 {{- $isMounted := false }}
 {{- range (get $v $workload).volumeMounts }}
 {{- $isMounted = or $isMounted (and (not .readOnly) (hasPrefix (print (clean .mountPath) "/") (print $location "/"))) }}
@@ -70,6 +72,9 @@
 {{- if $v.datacenters }}
 {{- fail "datacenters needs role hub or datacenter; with role all, set learners" }}
 {{- end }}
+{{- if or (include "diloco.isRouted" .) (include "diloco.standbyDatacenter" .) }}
+{{- fail "router and standby connect several clusters; with role all, remove them" }}
+{{- end }}
 {{- else }}
 {{- if not $v.datacenters }}
 {{- fail (printf "role %s needs datacenters, the number of learners of each, as in {dc-a: 4, dc-b: 2}" $v.role) }}
@@ -84,6 +89,20 @@
 {{- end }}
 {{- if ne (len ($v.hub.addresses | default list)) 2 }}
 {{- fail "role datacenter needs hub.addresses, the DNS names of the hub's Services synchronizer-0 and synchronizer-1" }}
+{{- end }}
+{{- if and (include "diloco.hubRoutes" . | fromJson) (not $v.router.address) }}
+{{- fail "with router.enabled, role datacenter needs router.address, the DNS name of the hub's Service router" }}
+{{- end }}
+{{- end }}
+{{- with include "diloco.standbyDatacenter" . }}
+{{- if not (hasKey $v.datacenters .) }}
+{{- fail (printf "standby.datacenter is %s; set it to one of %s" . (keys $v.datacenters | sortAlpha | join ", ")) }}
+{{- end }}
+{{- if not (include "diloco.isRouted" $) }}
+{{- fail "a standby outside the hub reaches Redis and the shards through the router; set router.enabled" }}
+{{- end }}
+{{- if not (or $v.standby.address (include "diloco.hasStandby" $)) }}
+{{- fail (printf "standby.datacenter needs standby.address, the DNS name of the Service standby-router in %s" .) }}
 {{- end }}
 {{- end }}
 {{- /* The synchronizers would refuse these settings only after the install. `atoi` gives 0 for 1e3. */}}
@@ -131,7 +150,7 @@
   "synchronizer" (include "diloco.synchronizerSet" . | fromYaml).spec
   "evaluator" (include "diloco.evaluatorJob" . | fromYaml) }}
 {{- if include "diloco.hasRelay" . }}{{ $_ := set $specs "relay" (include "diloco.relaySet" . | fromYaml).spec }}{{ end }}
-{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources }}
+{{- $resources := dict "synchronizer.shardResources" $v.synchronizer.shardResources "router.resources" ($v.router).resources }}
 {{- range keys $specs }}{{ $_ := set $resources (print . ".resources") (get $v .).resources }}{{ end }}
 {{- range $value, $given := $resources }}
 {{- range $kind, $amounts := pick ($given | default dict) "requests" "limits" }}

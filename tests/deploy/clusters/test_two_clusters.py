@@ -1,4 +1,4 @@
-"""A hub and a datacenter, joined by mutual TLS, outlive the chaos scenarios and a relay's death."""
+"""A hub and a datacenter, joined by mutual TLS, exchange payloads and outlive faults."""
 
 from __future__ import annotations
 
@@ -32,10 +32,7 @@ def give_certificates(hub: Fleet, datacenter: Fleet, folder: Path, *members: str
     def certs(*arguments: str) -> str:
         return run(*DILOCO, "certs", *arguments, cwd=folder)
 
-    certs("fleet", *(f"--synchronizer={x}" for x in SYNCHRONIZERS), *members)
-    for shard in (f"{x}-shard" for x in SYNCHRONIZERS):
-        hosts = (f"--host={shard}-{index}.{shard}" for index in range(2))
-        certs("issue", "--keep", f"synchronizer/{shard}", *hosts)
+    certs("fleet", *(f"--synchronizer={x}" for x in SYNCHRONIZERS), "--shards=2", *members)
     for fleet, flags in ((hub, ()), (datacenter, ("--learners=dc-a",))):
         fleet.kubectl.run("create", "namespace", NAMESPACE)
         fleet.kubectl.run("apply", "--server-side", "--filename=-", given=certs("secrets", *flags))
@@ -54,7 +51,14 @@ def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) 
     values |= {"datacenters": {"dc-a": num_learners}}
     hub.install(role="hub", **values)
     addresses = [balancer_of(hub, service) for service in SYNCHRONIZERS]
+    if "router" in values:
+        values["router"] |= {"address": balancer_of(hub, "router")}
+    if "standby" in values:
+        run("scripts/k8s-copy-standby.sh", "hub", "dc-a")
     datacenter.install(role="datacenter", datacenter="dc-a", hub={"addresses": addresses}, **values)
+    if "standby" in values:
+        address = f"--set=standby.address={balancer_of(datacenter, 'standby-router')}"
+        hub.helm("upgrade", "run", "k8s/chart", "--reuse-values", address)
     hub.wait_ready(redis=1, synchronizer=2, shard=4)
     datacenter.wait_ready(learner=num_learners)
 
@@ -139,3 +143,122 @@ def test_killing_a_relays_pod_in_mid_round_loses_nothing(start_cluster, tmp_path
         f"pushes that were not merged: {unmerged}"
     )
     assert step_s <= MAX_STEP_S
+
+
+WIDE_MODEL = """
+import torch
+from learner_client import Learner
+
+model = torch.nn.ParameterList(torch.zeros(2**20) for _ in range(3))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with Learner(model, optimizer, tokens_per_step=1) as learner:
+    while not learner.finished:
+        for weight in model:
+            weight.grad = weight.detach() - torch.randn(2**10).repeat(2**10)
+        optimizer.step()
+"""
+ROUTED = {
+    "command": ["python", "-c", WIDE_MODEL],
+    "run": {"num_fragments": 3, "sync_interval": 3, "quorum": 2, "lease_timeout_s": 10},
+    "learner": {"env": [{"name": "DILOCO_PACE", "value": "1"}]},
+}
+ROUTER = {"enabled": True, "resources": VALUES["learner"]["resources"]}
+MOST_THROUGH_LEADER = 0.02
+
+
+def wait_for_rounds(count: int, hub: Fleet, datacenter: Fleet) -> None:
+    since = time.time()
+
+    def num_rounds() -> int:
+        return sum(x.time > since for x in hub.metrics(datacenter).rounds)
+
+    wait_for(lambda: num_rounds() >= count, f"{count} more rounds")
+
+
+def share_through(leader: str, home: Fleet, other: Fleet) -> float:
+    """Returns the bytes that the leader's pod receives in 12 rounds, per byte of payload.
+
+    The kernel counts them, so they include every report, command and acknowledgement.
+    """
+
+    def count() -> tuple[int, int]:
+        counter = "/sys/class/net/eth0/statistics/rx_bytes"
+        received = int(home.kubectl.run("exec", leader, "--", "cat", counter))
+        shards = [x["info"] for x in home.status(leader)["shards"]]
+        return received, sum(int(x["bytes_up"]) + int(x["bytes_down"]) for x in shards)
+
+    before = count()
+    wait_for_rounds(12, home, other)
+    received, payload = (y - x for x, y in zip(before, count(), strict=True))
+    assert payload > 12 * 2**21
+    return received / payload
+
+
+def kill(fleet: Fleet, pod: str) -> None:
+    """Ends a pod's processes without a chance to hand over, and has the pod replaced."""
+    fleet.kubectl.attempt("exec", pod, "--", "sh", "-c", "kill -KILL -1")
+    fleet.kubectl.run("delete", "pod", pod, "--grace-period=1")
+
+
+def settled_leader(hub: Fleet, num_standbys: int) -> str:
+    """Waits for a leader in the hub that has so many standbys in sync, and returns its pod."""
+
+    def look() -> str | None:
+        pod, status = wait_for(hub.kubectl.leader, "a leader")
+        in_sync = [x for x in status["replication"]["replicas"] if x["in_sync"]]
+        return pod if len(in_sync) == num_standbys else None
+
+    return wait_for(look, f"{num_standbys} standbys in sync")
+
+
+def test_payloads_bypass_the_leader_and_killed_pods_lose_no_round(start_cluster, tmp_path, report):
+    hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
+    give_certificates(hub, datacenter, tmp_path, "--learners=dc-a=2")
+    evaluator = {"enabled": True, "resources": VALUES["learner"]["resources"]}
+    install(hub, datacenter, 2, **ROUTED, router=dict(ROUTER), evaluator=evaluator)
+    began = time.time()
+    learners = datacenter.pods("learner").keys()
+    first = settled_leader(hub, 1)
+    before = share_through(first, hub, datacenter)
+    report(f"the leader received {before:.2%} of the payloads' bytes")
+
+    kill(hub, f"{first}-shard-1")
+    wait_for_rounds(3, hub, datacenter)
+    second = settled_leader(hub, 1)
+    assert second != first
+    kill(hub, second)
+    wait_for_rounds(3, hub, datacenter)
+    kill(hub, min(hub.pods("router")))
+    wait_for_rounds(3, hub, datacenter)
+    after = share_through(first, hub, datacenter)
+
+    report(f"{after:.2%} after the kills; merging paused for {hub.longest_pause_s(began):.1f} s")
+    assert hub.lost_rounds(datacenter) == set()
+    assert datacenter.pods("learner").keys() == learners
+    assert max(before, after) <= MOST_THROUGH_LEADER
+
+
+def test_a_relay_and_a_remote_standby_reach_the_shards(start_cluster, tmp_path, report):
+    hub, datacenter = (Fleet(start_cluster(name, nodes=1)) for name in ("hub", "dc-a"))
+    members = ("--learners=dc-a=2", "--relays=dc-a=1", "--synchronizer=synchronizer-2")
+    give_certificates(hub, datacenter, tmp_path, *members)
+    relay = {"enabled": True, "resources": VALUES["learner"]["resources"]}
+    standby = {"datacenter": "dc-a", "address": "not-known-yet.test"}
+    router = ROUTER | {"replicas": 1}
+    install(hub, datacenter, 2, **ROUTED, router=router, relay=relay, standby=standby)
+    wait_for_sums(hub)
+    share = share_through(settled_leader(hub, 2), hub, datacenter)
+    report(f"the leader received {share:.2%} of the payloads' bytes")
+
+    hub.kubectl.run("scale", "statefulset/synchronizer", "--replicas=0")
+    wait_for(lambda: datacenter.status("synchronizer-2")["role"] == "leading", "the standby leads")
+    wait_for_rounds(3, hub, datacenter)
+    hub.kubectl.run("scale", "statefulset/synchronizer", "--replicas=1")
+
+    def is_followed() -> bool:
+        replicas = datacenter.status("synchronizer-2")["replication"]["replicas"]
+        return any(x["in_sync"] for x in replicas)
+
+    wait_for(is_followed, "the hub follows the other cluster")
+    assert hub.lost_rounds(datacenter) == set()
+    assert share <= MOST_THROUGH_LEADER

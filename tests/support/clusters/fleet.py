@@ -94,8 +94,8 @@ class Fleet:
         newest = max(x.time for records in steps.values() for x in records)
 
         def has_caught_up() -> bool:
-            return any(x.time > newest for x in self.metrics().rounds)
+            return any(x.time > newest for x in self.metrics(*others).rounds)
 
         wait_for(has_caught_up, "the leader's journal has the rounds that the learners applied")
-        metrics = self.metrics()
+        metrics = self.metrics(*others)
         return lost_rounds(metrics.rounds, leaderships(metrics), steps)

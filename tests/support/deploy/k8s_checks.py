@@ -18,7 +18,13 @@ from tests.support.deploy.manifests import (
     walk,
 )
 
-OUTSIDE = {"synchronizer", "synchronizer-2-tls", "learner-tls-0", "learner-tls-1"}
+OUTSIDE = {
+    "synchronizer",
+    "synchronizer-2-tls",
+    "synchronizer-2-shard-tls",
+    "learner-tls-0",
+    "learner-tls-1",
+}
 """Secrets that are created manually or by a script, unless the build has them."""
 
 REQUIRED = {

@@ -48,7 +48,7 @@ def starting(resources: list[Resource]) -> Iterator[str]:
 def probes(resources: list[Resource]) -> Iterator[str]:
     """Servers have tolerant probes, and a slow learner is never restarted."""
     for pod in pods(resources):
-        serves = pod.name.startswith("StatefulSet/")
+        serves = pod.name.startswith(("StatefulSet/", "Deployment/"))
         for container in pod.spec["containers"]:
             name = f"{pod.name}/{container['name']}"
             if "readinessProbe" not in container:
@@ -243,7 +243,7 @@ def files(resources: list[Resource]) -> Iterator[str]:
 def _lives(pod: Pod, resources: list[Resource]) -> Iterator[dict[str, str]]:
     """What each pod of a workload knows of itself."""
     if pod.name.startswith("StatefulSet/"):
-        yield from ({"POD_NAME": f"{pod.name.partition('/')[2]}-{i}"} for i in range(pod.replicas))
+        yield from ({"POD_NAME": x["statefulset.kubernetes.io/pod-name"]} for x in pod.labels)
         return
     for resource in resources:
         for job in jobs_of(resource) if name_of(resource) == pod.name else []:

@@ -119,6 +119,11 @@ def pods(resources: list[Resource]) -> Iterator[Pod]:
             ]
             spec = template["spec"]
             yield Pod(name=name, spec=spec, labels=labels, replicas=replicas, claims=tuple(claims))
+        if resource["kind"] == "Deployment":
+            template = resource["spec"]["template"]
+            labels = (template["metadata"]["labels"],)
+            replicas = resource["spec"]["replicas"]
+            yield Pod(name=name, spec=template["spec"], labels=labels, replicas=replicas)
         for job in jobs_of(resource):
             template = job["template"]
             labels = (template["metadata"]["labels"],)
