@@ -26,7 +26,13 @@ from decoupled_diloco.v1 import types_pb2
 MAX_CONNECTIONS: Final = 8
 """The most connections that carry one payload, including the main stream's."""
 
-MIN_STRIPED_BYTES: Final = 4 * 1024 * 1024
+SEND_BUFFER_BYTES: Final = 4 * 1024 * 1024
+"""Linux's default limit of the bytes that one connection has in flight."""
+
+MAX_STRIPED_SIBLINGS: Final = 2
+"""With more ranks of an island at one shard, each uses only its own connection."""
+
+MIN_STRIPED_BYTES: Final = SEND_BUFFER_BYTES
 """A smaller payload fits into one connection's send buffer and is never striped."""
 
 STRIPE_CHUNK_BYTES: Final = 256 * 1024

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -25,8 +25,8 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
 from diloco_fleet.planning.chart_values import (
     MARGIN,
+    certificate_command,
     chart_values,
-    leader_busy_cores,
 )
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
@@ -60,10 +60,7 @@ _VALUES_NOTE: Final = """\
 Values for the Helm chart, computed by `diloco plan` for a model that is sharded over a learner's
 ranks and trained with AdamW in fp32. Give Helm a second file after this one, with your image,
 command, the run's length, checkpoints.location and snapshots.location, and with
-hub.addresses if there are datacenters. See docs/helm.md."""
-_LEADER_WARNING: Final = """\
-warning: the chart exposes no shard, so the sites' traffic passes through the leader. That is work
-for {cores:.1f} cores in one thread, so merges will lag. Give a smaller --codec or a higher -H."""
+hub.addresses and router.address if there are datacenters. See docs/helm.md."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
 _PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 _BYTES: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12}
@@ -146,9 +143,11 @@ def command(
         flags["standby"] = True
     hub = load_settings(Hub, flags=flags, environ={}).value
     hosts = load_settings(Hosts, flags=flags, environ={}).value
+    # A pod's limit includes the margin, and must stay within --shard-memory.
+    usable = replace(hub, shard_memory=hub.shard_memory / MARGIN) if values_file else hub
     tried = survey(
-        model, run, hosts=hosts, learners=sorted(set(learners)), quorums=quorums,
-        intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
+        model, run, hosts=hosts, hub=usable, num_sites=sites, learners=sorted(set(learners)),
+        quorums=quorums, intervals=intervals, codecs=codecs, exhaustive=show_all or as_json,
     )  # fmt: skip
     options = []
     with Console(stderr=True).status("simulating") as status:
@@ -162,8 +161,6 @@ def command(
     options = [x for x in options if x.num_learners >= (sites or 1)] or options
     best = recommend(options)
     sized = best or _best_of_each(options)[0]
-    # A pod's limit includes the margin, and must stay within --shard-memory.
-    usable = replace(hub, shard_memory=hub.shard_memory / MARGIN) if values_file else hub
     sizing = size_hub(model, sized.applied_to(run), usable)
     site = size_site(sized.applied_to(run), sizing, usable, sites) if sites else None
     plan = _Plan(model, run, hub, hosts, options, best, sized, sizing, site)
@@ -184,9 +181,32 @@ def _document(plan: _Plan) -> dict[str, object]:
         "recommended": plan.best and asdict(plan.best),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
+        "unused_chips": _unused_chips(plan),
         "measured": _MEASURED,
         **({"days": _days(plan)} if plan.run.total_tokens else {}),
     }
+
+
+def _unused_chips(plan: _Plan) -> int:
+    return int(plan.model.chips) - plan.sized.num_learners * plan.sized.rank.num_ranks
+
+
+def _unused_texts(plan: _Plan) -> Iterator[str]:
+    """Yields a paragraph each for the chips and the bandwidth that the sized option leaves idle."""
+    model = plan.model
+    sized = plan.sized
+    if unused := _unused_chips(plan):
+        yield (
+            f"With one chip per rank, M = {sized.num_learners} learners of "
+            f"{sized.rank.num_ranks:,} ranks leave {unused:,} of the {model.chips:,.0f} chips "
+            "unused. To use all, make M times the ranks equal --chips."
+        )
+    if sized.usable_bits_per_s < model.link:
+        yield (
+            f"At a round trip of {with_unit(2 * model.latency, TIME)}, a learner's connections "
+            f"fill only {with_unit(sized.usable_bits_per_s, RATE)}/s of its link, which the table "
+            "takes into account. More --shards add connections."
+        )
 
 
 def _days(plan: _Plan) -> float | None:
@@ -217,6 +237,8 @@ def _print(plan: _Plan, *, show_all: bool) -> None:
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
+    for text in _unused_texts(plan):
+        click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")
     if run.total_tokens:
@@ -239,10 +261,11 @@ def _check_values_file(path: Path, model: FleetModel, flags: Mapping[str, object
 
 
 def _check_fits(best: Option | None, sizing: Sizing) -> None:
-    if best is None:
-        why = "no option is recommended; try a faster --link, a higher -H or more --ranks"
-    elif (needed := max(sizing.shards_needed.values())) > sizing.num_shards:
+    if sizing.shortages():
+        needed = max(sizing.shards_needed.values())
         why = f"the hub needs {needed} shards; give more --shards, larger ones, or a higher -H"
+    elif best is None:
+        why = "no option is recommended; try a faster --link, a higher -H or more --ranks"
     else:
         return
     raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
@@ -257,15 +280,21 @@ def _write_values(path: Path, plan: _Plan, gpus_per_node: int, sites: int | None
         total_tokens=run.total_tokens,
     )
     values = chart_values(
-        model, chosen, sizing, sized.rank, gpus_per_node=gpus_per_node, num_sites=sites, site=site
+        model,
+        chosen,
+        sizing,
+        sized.rank,
+        gpus_per_node=gpus_per_node,
+        hub=hub,
+        num_sites=sites,
+        site=site,
     )
     assumed = textwrap.fill(_assumptions(model, run, hub, hosts), 98, break_on_hyphens=False)
     text = textwrap.indent(f"{_VALUES_NOTE}\n{assumed}\n", "# ")
+    if sites:
+        text += f"# Issue the certificates with:\n#   {certificate_command(values)}\n"
     text += yaml.safe_dump(values, sort_keys=False, default_flow_style=None, width=100)
     write_atomically(path, lambda temporary: temporary.write_text(text))
-    # A site counts as one learner, because it has a relay if it has more.
-    if sites and sizing.shard and (busy := leader_busy_cores(chosen, sizing, sites)) > 1:
-        click.echo(_LEADER_WARNING.format(cores=busy), err=True)
 
 
 def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) -> str:
@@ -275,6 +304,7 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "mtbi": with_unit(model.mtbi, TIME),
         "step": with_unit(model.step, TIME),
         "link": with_unit(model.link, RATE),
+        "latency": with_unit(model.latency, TIME),
         "outer-optimizer": run.outer_optimizer,
         "shard-memory": with_unit(hub.shard_memory, _BYTES),
         "shard-link": with_unit(hub.shard_link, RATE),
@@ -319,6 +349,11 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
             "Nothing is recommended, because the ranks cannot sustain any option.\n"
             "Try more --ranks, a higher -H, or more of what the last column says that they lack."
         )
+    if best is None and all(x.objection.startswith(("shards", "round trip")) for x in options):
+        return (
+            "Nothing is recommended, because the hub is too small or too far for every option.\n"
+            "Try more --shards, larger ones, or a higher -H."
+        )
     if best is None:
         return (
             f"Nothing is recommended at --link {model.link:g} bit/s; the last column gives the "
@@ -350,7 +385,7 @@ def _shards_text(sizing: Sizing) -> str:
         text += (
             f"\nSnapshots take {size(shared)} more, in a folder or bucket that all shards reach."
         )
-    remedies = [_REMEDIES[name] for name, least in needed.items() if least > count]
+    remedies = [_REMEDIES[name] for name in sizing.shortages()]
     if not remedies:
         return text
     more = [] if max(needed.values()) > MAX_SHARDS else ["more --shards"]

@@ -47,9 +47,22 @@ def _addresses(flag: str, text: str) -> tuple[str, ...]:
     help="host:port that the site's learners connect to [default: the address; for 0.0.0.0, with "
     "this machine's name]",
 )
+@click.option(
+    "--max-peer-streams",
+    metavar="INT",
+    help="maximum open calls and streams per learner; an island needs 16 plus 4 for each rank that "
+    f"connects [default: {_DEFAULTS['max_peer_streams']}]",
+)
 @click_options(
     ServerSettings,
-    include=("health_address", "known_tokens", "denied_file", "threads", "log_format"),
+    include=(
+        "health_address",
+        "known_tokens",
+        "denied_file",
+        "peer_message_rate",
+        "threads",
+        "log_format",
+    ),
 )
 @click_options(SecuritySettings)
 def command(site: str, synchronizers: str, run_id: str, **flags: object) -> int:

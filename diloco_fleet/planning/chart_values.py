@@ -8,11 +8,12 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from diloco_fleet.planning.model import FleetModel
-from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad, passing_ns
+from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
+from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
 from diloco_fleet.planning.relays import SiteSizing
-from diloco_fleet.planning.sizing import Sizing, cores_for
+from diloco_fleet.planning.sizing import Hub, Sizing, cores_for
 from synchronizer_server.capacity import costs
+from synchronizer_server.rpc.limits import OWN_STREAMS, STREAMS_PER_RANK, PeerBounds
 
 Values = dict[str, Any]
 
@@ -24,6 +25,16 @@ _CHECKPOINT_BYTES: Final = STATE_COPY_BYTES + costs.FP32_BYTES
 """Per parameter, in a learner's files."""
 _UPLOAD_BYTES_PER_S: Final = 80e6
 """Of one rank, which sends one request at a time. AWS expects 85 to 90 MB/s of a request to S3."""
+_DISK_BYTES_PER_S: Final = 125e6
+"""Assumed for a cloud's network disk without provisioned throughput."""
+_ROUTER_BITS_PER_S: Final = 10e9
+"""Assumed for one router with two to four cores."""
+_CONNECTION_BYTES: Final = 2 * 2**16
+"""A router's two buffers."""
+_STREAMS_PER_PART: Final = 2 * STREAMS_PER_RANK
+"""A rank checks its route to the leader during each long transfer."""
+_MESSAGES_PER_PART: Final = 16
+"""Per round: a push, a fetch and their checks count twice each. Catching up doubles that."""
 
 # The chart's defaults, to which the plan adds or below which it does not go.
 _SCRIPT_GIB_PER_GPU: Final = 8
@@ -32,6 +43,8 @@ _LEARNER_DISK_GIB: Final = 12
 _SERVER_DISK_GIB: Final = 4
 _LEAST_MEMORY_GIB: Final = 2
 _STOP_S: Final = 50
+_SERVER_GRACE_S: Final = 60
+_EVALUATOR_GRACE_S: Final = 120
 _CHECKPOINT_EVERY_S: Final = 300
 _READY_S: Final = 60
 _STEP_TIMEOUT_S: Final = 3600
@@ -40,7 +53,7 @@ _STAGED_MIB: Final = 512
 
 def chart_values(
     model: FleetModel, run: RunSettings, sizing: Sizing, rank: RankLoad, *, gpus_per_node: int,
-    num_sites: int | None, site: SiteSizing | None,
+    hub: Hub, num_sites: int | None, site: SiteSizing | None,
 ) -> Values:  # fmt: skip
     """Returns the values that all releases of a fleet share. They name no image and no storage.
 
@@ -50,6 +63,7 @@ def chart_values(
         sizing: the hub, with a standby.
         rank: the busiest rank of a learner. Each rank has one GPU.
         gpus_per_node: the most ranks in one pod.
+        hub: the machines of the shards.
         num_sites: datacenters beside the hub. With None, one release runs the whole fleet.
         site: the largest of those datacenters.
 
@@ -64,21 +78,32 @@ def chart_values(
         values = {"role": "hub", "datacenters": counts, "tls": {"mode": "secrets"}}
     values["run"] = _run(run)
     values |= _learners(model, rank, gpus_per_node)
-    values["synchronizer"] = _synchronizer(run, sizing, is_remote=bool(num_sites))
+    values["synchronizer"] = _synchronizer(run, sizing, rank, is_remote=bool(num_sites))
+    if num_sites and sizing.shard:
+        values["router"] = _router(run, sizing, rank, hub)
     if site and site.num_learners > 1:
-        values["relay"] = _relay(site, sizing.num_shards)
+        values["relay"] = _relay(run, site, sizing, rank)
     # The evaluator's claim holds the download, of three copies in fp32, and the exported model.
     fp32_bytes = costs.FP32_BYTES * model.params
+    export_s = fp32_bytes * (2 / _DISK_BYTES_PER_S + 1 / _UPLOAD_BYTES_PER_S)
     values["evaluator"] = {
         "storage": f"{_gib(MARGIN * 4 * fp32_bytes)}Gi",
         "resources": _server(1, costs.PROCESS_BYTES + fp32_bytes),
+        **_grace(_EVALUATOR_GRACE_S, export_s),
     }
     return values
 
 
-def leader_busy_cores(run: RunSettings, sizing: Sizing, num_streams: int) -> float:
-    """Returns the cores that a leader keeps busy by passing so many learners' ranges to shards."""
-    return num_streams * sizing.params * passing_ns(run) * 1e-9 / sizing.sync_s
+def certificate_command(values: Values) -> str:
+    """Returns the command that issues every certificate for the values of a hub and its sites."""
+    words = ["diloco certs fleet --synchronizer synchronizer-0 --synchronizer synchronizer-1"]
+    if (num_shards := values["synchronizer"]["shards"]) > 1:
+        words.append(f"--shards {num_shards}")
+    for name, count in values["datacenters"].items():
+        words.append(f"--learners {name}={count}")
+        if "relay" in values:
+            words.append(f"--relays {name}={values['relay']['replicas']}")
+    return " ".join(words)
 
 
 def _run(run: RunSettings) -> Values:
@@ -121,37 +146,81 @@ def _learners(model: FleetModel, rank: RankLoad, gpus_per_node: int) -> Values:
     }
 
 
-def _synchronizer(run: RunSettings, sizing: Sizing, *, is_remote: bool) -> Values:
-    fragment = sizing.params / run.num_fragments
-    pushes, updates = (
-        run.overlap * sizing.num_learners * fragment * costs.wire_bytes(x)
-        for x in (run.codec_up, run.codec_down)
-    )
+def _in_flight(run: RunSettings, sizing: Sizing) -> tuple[float, float]:
+    """Returns the bytes of all learners' pushes, and of their updates, in the open rounds."""
+    elements = run.overlap * sizing.num_learners * sizing.params / run.num_fragments
+    return elements * costs.wire_bytes(run.codec_up), elements * costs.wire_bytes(run.codec_down)
+
+
+def _peer_limits(num_parts: int, round_s: float) -> dict[str, int]:
+    """Returns the limits to raise at a server that gets so many parts per round and peer."""
+    default = PeerBounds()
+    limits = {}
+    if (streams := OWN_STREAMS + _STREAMS_PER_PART * num_parts) > default.max_island_streams:
+        limits["DILOCO_MAX_PEER_STREAMS"] = streams
+    if (rate := _MESSAGES_PER_PART * num_parts / round_s) > default.peer_message_rate:
+        limits["DILOCO_PEER_MESSAGE_RATE"] = math.ceil(rate)
+    return limits
+
+
+def _variables(key: str, variables: dict[str, int]) -> Values:
+    return {key: [{"name": x, "value": str(y)} for x, y in variables.items()]} if variables else {}
+
+
+def _grace(default_s: int, work_s: float) -> Values:
+    """Returns a longer grace period, if some work at a stop would take much of the default."""
+    return {"graceSeconds": default_s + math.ceil(work_s)} if work_s > default_s / 2 else {}
+
+
+def _synchronizer(run: RunSettings, sizing: Sizing, rank: RankLoad, *, is_remote: bool) -> Values:
+    pushes, updates = _in_flight(run, sizing)
+    round_s = sizing.sync_s / run.num_fragments
+    num_parts = rank.num_holders + sizing.num_shards - 1
     holder = sizing.shard or sizing.synchronizer
     storage, resources = f"{_gib(holder.disk_bytes)}Gi", _server(holder.cores, holder.memory_bytes)
     values: Values = {"shards": sizing.num_shards, "storage": storage, "resources": resources}
     if sizing.shard:
-        # The chart exposes no shard, so the leader carries the traffic of other clusters. A
-        # fragment's state passes through it for an observer, or for a snapshot without a location.
+        # The leader carries the traffic of other clusters while they cannot reach the router. A
+        # fragment's state passes through it for a snapshot without a location.
         memory = costs.PROCESS_BYTES + is_remote * (pushes + updates)
-        memory += fragment * costs.state_bytes(run)
+        memory += sizing.params / run.num_fragments * costs.state_bytes(run)
         values = {
             "shards": sizing.num_shards,
             "shardStorage": storage,
             "shardResources": resources,
             "resources": _server(cores_for(1.0) if is_remote else 1, memory),
         }
+        # The leader passes on the parts of all learners under its own identity.
+        passed_on = sizing.num_learners * math.ceil(num_parts / sizing.num_shards)
+        values |= _variables("shardEnv", _peer_limits(passed_on, round_s))
+    variables = _peer_limits(num_parts, round_s)
     if (staged_mib := math.ceil(pushes / 2**20)) > _STAGED_MIB:
-        values["env"] = [{"name": "DILOCO_MAX_STAGED_MB", "value": str(staged_mib)}]
-    return values
+        variables["DILOCO_MAX_STAGED_MB"] = staged_mib
+    # A stopping process reads its store once more, to repair it while it has the state.
+    scrub_s = sizing.params * sizing.unit_costs.store_bytes / sizing.num_shards / _DISK_BYTES_PER_S
+    return values | _variables("env", variables) | _grace(_SERVER_GRACE_S, scrub_s)
 
 
-def _relay(site: SiteSizing, num_shards: int) -> Values:
+def _router(run: RunSettings, sizing: Sizing, rank: RankLoad, hub: Hub) -> Values:
+    """Sizes it for machines like the shards'. Each byte enters and leaves, and a pod may fail."""
+    bits_per_s = sizing.total.in_bits_per_s + sizing.total.out_bits_per_s
+    count = math.ceil(bits_per_s / min(MOST_OF_LINK * hub.shard_link, _ROUTER_BITS_PER_S))
+    # Every rank comes to know every shard, and the kernel's buffers count towards a pod's memory.
+    num_connections = sizing.num_learners * rank.num_holders * sizing.num_shards
+    memory = sum(_in_flight(run, sizing)) + num_connections * _CONNECTION_BYTES
+    return {"enabled": True, "replicas": count + 1, "resources": _server(2, memory / count)}
+
+
+def _relay(run: RunSettings, site: SiteSizing, sizing: Sizing, rank: RankLoad) -> Values:
     count = site.num_relays
+    num_shards = sizing.num_shards
     # When one dies, the others take over its ranges.
-    growth = math.ceil(num_shards / max(count - 1, 1)) / math.ceil(num_shards / count)
+    most_shards = math.ceil(num_shards / max(count - 1, 1))
+    growth = most_shards / math.ceil(num_shards / count)
     resources = _server(site.relay.cores, growth * site.relay.memory_bytes)
-    return {"enabled": True, "replicas": count, "resources": resources}
+    num_parts = most_shards * (math.ceil(rank.num_holders / num_shards) + 1)
+    limits = _peer_limits(num_parts, sizing.sync_s / run.num_fragments)
+    return {"enabled": True, "replicas": count, "resources": resources} | _variables("env", limits)
 
 
 def _server(cores: int, memory_bytes: float) -> Values:

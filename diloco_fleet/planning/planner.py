@@ -11,12 +11,13 @@ from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability, measure_availability
+from diloco_fleet.planning.distance import at_distance
 from diloco_fleet.planning.exact import usual_recovery_s
 from diloco_fleet.planning.limits import MOST_STEPS_OF_ONE, check_run
 from diloco_fleet.planning.model import CODEC_BITS, MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import Hosts, RankLoad, size_rank
 from diloco_fleet.planning.simulate import make_timelines, simulate
-from diloco_fleet.planning.sizing import with_scavenged
+from diloco_fleet.planning.sizing import Hub, size_hub, with_scavenged
 from diloco_fleet.planning.timeline import Span, Timeline
 from synchronizer_server.capacity import costs
 
@@ -45,6 +46,7 @@ class Option:
             leave for recoveries.
         uptime: see `Availability`.
         link_bits_per_s: a learner's traffic in each direction. The hub has M times as much.
+        usable_bits_per_s: the part of its link that its connections can fill at this latency.
         synchronizer_bytes: memory of one synchronizer without shards.
         rank: the needs of a learner's busiest rank.
         participation: measured over the first 8 H steps. None if no round was simulated.
@@ -59,6 +61,7 @@ class Option:
     goodput: float
     uptime: float
     link_bits_per_s: float
+    usable_bits_per_s: float
     synchronizer_bytes: float
     rank: RankLoad
     participation: float | None = None
@@ -68,6 +71,39 @@ class Option:
     def applied_to(self, run: RunSettings) -> RunSettings:
         """Returns the settings of a run with this option's."""
         return _varied(run, self.num_learners, self.quorum, self.sync_interval, self.codec)
+
+
+@dataclass(frozen=True, slots=True)
+class _Limits:
+    """The links and machines that every option must fit. ``num_sites`` is None without relays."""
+
+    model: FleetModel
+    hosts: Hosts
+    hub: Hub
+    num_sites: int | None
+
+    def model_for(self, run: RunSettings) -> FleetModel:
+        """Returns the model in which the rounds of these settings run; see `at_distance`."""
+        rank = size_rank(self.model, run, self.hosts)
+        return at_distance(
+            self.model,
+            run,
+            num_senders=rank.num_holders if self.hosts.rank_routes else 1,
+            num_shards=size_hub(self.model, run, self.hub).num_shards,
+            is_relayed=self.num_sites is not None and run.num_learners > self.num_sites,
+        )
+
+    def objection(self, run: RunSettings, *, ignoring: str = "") -> str:
+        """Returns the first limit that these settings exceed, other than that of one resource."""
+        if not _fits(self.model, run):
+            return "link too slow"
+        for who, shortages in (
+            ("ranks", size_rank(self.model, run, self.hosts).shortages(self.hosts)),
+            ("shards", size_hub(self.model, run, self.hub).shortages()),
+        ):
+            if lacking := [x for x in shortages if x != ignoring]:
+                return f"{who} lack {' and '.join(lacking)}"
+        return "" if _fits(self.model_for(run), run) else "round trip too long"
 
 
 def _varied(run: RunSettings, count: int, quorum: int, interval: int, codec: str) -> RunSettings:
@@ -83,6 +119,8 @@ def survey(
     *,
     exhaustive: bool,
     hosts: Hosts | None = None,
+    hub: Hub | None = None,
+    num_sites: int | None = None,
     learners: Sequence[int] = (),
     quorums: Sequence[int] = (),
     intervals: Sequence[int] = (),
@@ -95,10 +133,12 @@ def survey(
         run: all other settings of the run.
         exhaustive: also simulate the rounds of options that cannot be recommended.
         hosts: what the learners' machines can spare; the defaults if None.
+        hub: the synchronizers' machines; the defaults if None.
+        num_sites: datacenters that share the learners. One with several has relays.
         learners: values of M. Defaults to those of `LEARNERS` for which there are enough chips.
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
-            ranks and rounds keep up with the largest codec, and twice that.
+            ranks, shards and rounds keep up with the largest codec, and twice that.
         codecs: defaults to `CODECS`.
 
     Raises:
@@ -107,21 +147,22 @@ def survey(
     codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
+    limits = _Limits(model, hosts, hub or Hub(), num_sites)
     for count in _learner_counts(model, hosts, learners):
         timelines = make_timelines(model, count)
         tried = sorted(x for x in set(quorums or (1, count // 2, count)) if 1 <= x <= count)
         largest = _varied(run, count, 1, run.sync_interval, codecs[0])
-        lengths = sorted(set(intervals or _intervals(model, largest, hosts)))
+        lengths = sorted(set(intervals or _intervals(limits, largest)))
         found = -1.0  # the best goodput of a sound option so far
         for interval, quorum, codec in itertools.product(lengths, tried, codecs):
             candidate = _varied(run, count, quorum, interval, codec)
-            option = _size(model, candidate, hosts, _availability(model, candidate, timelines))
+            option = _size(limits, candidate, _availability(model, candidate, timelines))
             if option.objection:
                 yield option
             elif not exhaustive and option.goodput <= found:
                 yield replace(option, objection="not simulated")
             else:
-                option = _play(model, candidate, option)
+                option = _play(limits.model_for(candidate), candidate, option)
                 found = found if option.objection else option.goodput
                 yield option
 
@@ -161,22 +202,22 @@ def _rate(model: FleetModel, codec: str, interval: int) -> float:
     return model.fragment_bits(codec, 1) / (interval * model.step)
 
 
-def _fits(model: FleetModel, codec: str, interval: int) -> bool:
-    return model.transfer_s(_rate(model, codec, interval)) <= MOST_OF_LINK
+def _fits(model: FleetModel, run: RunSettings) -> bool:
+    return model.transfer_s(_rate(model, run.codec_up, run.sync_interval)) <= MOST_OF_LINK
 
 
-def _intervals(model: FleetModel, run: RunSettings, hosts: Hosts) -> list[int]:
-    # A round needs a new step, and at most tau rounds are in flight.
-    steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1.0)
-    least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
-    doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
-
+def _intervals(limits: _Limits, run: RunSettings) -> list[int]:
     def keeps_up(interval: int) -> bool:
-        lacking = size_rank(model, replace(run, sync_interval=interval), hosts).shortages(hosts)
+        tried = replace(run, sync_interval=interval)
+        model = limits.model_for(tried)
+        # A round needs a new step, and at most tau rounds are in flight.
+        steps_per_round = max((model.pull_s(run) + model.commit) / run.overlap / model.step, 1.0)
+        least = run.num_fragments * steps_per_round / (1.0 + _H_TOLERANCE)
         # No H makes up for a lack of memory.
-        return _fits(model, run.codec_up, interval) and set(lacking) <= {"memory"}
+        return interval >= least and not limits.objection(tried, ignoring="memory")
 
-    fitting = next((h for h in doubled if h >= least and keeps_up(h)), doubled[-1])
+    doubled = [run.sync_interval * 2**n for n in range(_DOUBLINGS + 1)]
+    fitting = next(filter(keeps_up, doubled), doubled[-1])
     return sorted({run.sync_interval, fitting, 2 * fitting})
 
 
@@ -203,7 +244,8 @@ def tokens_per_second(model: FleetModel, run: RunSettings) -> float:
     return num_samples * model.sequence_length / model.duration
 
 
-def _size(model: FleetModel, run: RunSettings, hosts: Hosts, available: Availability) -> Option:
+def _size(limits: _Limits, run: RunSettings, available: Availability) -> Option:
+    model = limits.model
     codec, interval = run.codec_up, run.sync_interval
     memory = costs.memory_bytes(with_scavenged(model, run))
     option = Option(
@@ -214,13 +256,12 @@ def _size(model: FleetModel, run: RunSettings, hosts: Hosts, available: Availabi
         goodput=available.goodput,
         uptime=available.uptime,
         link_bits_per_s=_rate(model, codec, interval),
+        usable_bits_per_s=limits.model_for(run).link,
         synchronizer_bytes=costs.PROCESS_BYTES + model.params * memory,
-        rank=size_rank(model, run, hosts),
+        rank=size_rank(model, run, limits.hosts),
     )
-    if not _fits(model, codec, interval):
-        return replace(option, objection="link too slow")
-    if lacking := option.rank.shortages(hosts):
-        return replace(option, objection=f"ranks lack {' and '.join(lacking)}")
+    if objection := limits.objection(run):
+        return replace(option, objection=objection)
     if _CYCLES * interval * (run.num_learners + model.scavenged) > MOST_STEPS_OF_ONE:
         return replace(option, objection="H too high to simulate")
     return option

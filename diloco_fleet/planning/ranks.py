@@ -112,13 +112,13 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
         num_ranks=num_ranks,
         num_holders=holders,
         memory_bytes=own * memory + copy + relayed * sum(wire) * _share_in_flight(run),
-        busy_cores=(own * cpu_ns + relayed * passing_ns(run)) * 1e-9 / sync_s,
+        busy_cores=(own * cpu_ns + relayed * _passing_ns(run)) * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,
     )
 
 
-def passing_ns(run: RunSettings) -> float:
+def _passing_ns(run: RunSettings) -> float:
     """Returns the CPU time per parameter and full sync to receive payloads and send them on."""
     wire = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
     return 2 * wire * _ns_per_wire_byte()

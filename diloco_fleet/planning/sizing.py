@@ -124,6 +124,10 @@ class Sizing:
     total: Resources
     shared_snapshot_bytes: float
 
+    def shortages(self) -> list[str]:
+        """Returns for which of ``memory``, ``cpu`` and ``link`` the shards are too few."""
+        return [name for name, least in self.shards_needed.items() if least > self.num_shards]
+
 
 def cores_for(busy_cores: float) -> int:
     """Returns the cores to provide for a process that keeps so many busy on average."""

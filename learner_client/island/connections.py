@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import Message
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.island.byte_streams import Windows
@@ -31,9 +32,6 @@ M = TypeVar("M", bound=Message)
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""
-
-_MAX_STRIPED_SIBLINGS: Final = 2
-"""With more ranks at one shard, their own connections fill a long link."""
 
 _CHECK_AFTER_S: Final = 1.0
 
@@ -112,7 +110,7 @@ class Connections:
             header,
             _parse(pb.WatchRequest, request),
             [x.span for x in own],
-            may_stripe=all(x.siblings <= _MAX_STRIPED_SIBLINGS for x in own),
+            may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in own),
         )
         if (ranges := await self._while_reachable(caller, fetch)) is None:
             return None
@@ -204,7 +202,7 @@ def part_payload(
 ) -> RangePayload:
     """Returns an encoded part as `Routes.upload` takes it."""
     address = shards[part.span.shard] if shards else ""
-    may_stripe = part.siblings <= _MAX_STRIPED_SIBLINGS
+    may_stripe = part.siblings <= MAX_STRIPED_SIBLINGS
     return RangePayload(
         part.span.shard, address, encoding, payload, part.number, may_stripe, len(shards) or 1
     )

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 import yaml
+from click.testing import CliRunner
 
+from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.cli import main
+from diloco_fleet.commands.certs import command as certs
 from diloco_fleet.local.settings import resolve
 from tests.support.deploy import k8s_checks, k8s_workload_checks
 from tests.support.deploy.chart import CHART, IMAGE, helm
@@ -25,6 +29,7 @@ OWN = {
     "snapshots": {"location": "s3://bucket/snapshots"},
     "networkPolicy": {"allowHttps": True},
     "hub": {"addresses": ["synchronizer-0.hub.example.com", "synchronizer-1.hub.example.com"]},
+    "router": {"address": "router.hub.example.com"},
 }
 VALUES = Path("plan.yaml")
 
@@ -100,11 +105,37 @@ def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
     assert 2 * 16 * 5e8 / 85e6 < stop_s < pod["terminationGracePeriodSeconds"]
 
 
+def test_70b_on_two_sites_of_512_gpus_keeps_its_pace_and_passes_the_checks(plan):
+    printed = plan("--params 70e9 --chips 1024 --sites 2 -M 2 -K 1 --step 4s --codec int4 --json")
+    assert "warning" not in printed.err
+    planned = json.loads(printed.out)
+    assert planned["recommended"]["measured_h"] == pytest.approx(24, abs=0.5)
+    assert planned["unused_chips"] == 0
+    num_shards = planned["sizing"]["num_shards"]
+
+    hub = release()
+    assert sum(x["spec"].get("type") == "LoadBalancer" for x in of_kind(hub, "Service")) == 3
+    specs = {x.spec["containers"][0]["name"]: x.spec for x in pods(hub)}
+    variables = environment(specs["synchronizer"]["containers"][0])
+    assert int(variables["DILOCO_MAX_PEER_STREAMS"]) >= 16 + 4 * 512
+    assert specs["shard"]["terminationGracePeriodSeconds"] > 52e9 / 125e6
+    assert specs["evaluator"]["terminationGracePeriodSeconds"] > 280e9 / 125e6
+
+    site = release("--set=role=datacenter,datacenter=dc-1")
+    targets = [x["spec"].get("externalName") for x in of_kind(site, "Service")]
+    assert targets.count(OWN["router"]["address"]) == 2 * num_shards
+    [line] = re.findall(r"diloco certs (fleet .*)", VALUES.read_text())
+    assert CliRunner().invoke(certs, line.split()).exit_code == 0
+    issued = Path("certs/synchronizer/synchronizer-1-shard/tls.crt").read_bytes()
+    assert f"synchronizer-1-shard-{num_shards - 1}" in load_certificate(issued, "").hosts
+    assert Path("certs/learner/dc-2-0").is_dir()
+
+
 def test_sites_with_several_learners_get_relays_that_can_stand_in_for_each_other(plan):
     printed = plan(
         "--params 8e9 --chips 80 -M 5 -K 2 -H 24 --step 4s --codec bf16 --sites 2 --json"
     )
-    assert "passes through the leader" in printed.err
+    assert "warning" not in printed.err
     site = json.loads(printed.out)["sizing"]["site"]
     assert yaml.safe_load(VALUES.read_text())["datacenters"] == {"dc-1": 3, "dc-2": 2}
     resources = rendered("--set=role=datacenter,datacenter=dc-1")

@@ -202,6 +202,46 @@ def test_the_plan_names_the_shards_and_the_source_of_its_figures(diloco, flags, 
         assert expected in text
 
 
+FAR = "plan --duration 1h -M 2 -K 1 --params 8e9 --chips 32 --codec int8"
+
+
+@pytest.mark.parametrize(
+    ("flags", "objection"),
+    [
+        ("--step 2 --shards 6 --latency 200ms", "round trip too long"),
+        ("--step 0.5 --shards 2 --shard-memory 1TB --shard-link 1Tbit", "shards lack cpu"),
+    ],
+)
+def test_an_h_that_a_limit_rules_out_gives_way_to_a_higher_one(diloco, flags, objection) -> None:
+    plan = json.loads(diloco(f"{FAR} {flags} --json"))
+    first = plan["options"][0]
+    assert (first["sync_interval"], first["objection"]) == (24, objection)
+    assert first["measured_h"] is None
+    assert plan["recommended"]["sync_interval"] > 24
+    assert "too small or too far" in diloco(f"{FAR} {flags} -H 24")
+
+
+@pytest.mark.parametrize(
+    ("flags", "rate"),
+    [("--shards 3", 16 * 168e6), ("--shards 3 --no-rank-routes", 3 * 8 * 168e6)],
+)
+def test_each_connection_carries_a_send_buffer_per_round_trip(diloco, flags, rate) -> None:
+    [option] = json.loads(diloco(f"{FAR} -H 24 --latency 100ms {flags} --json"))["options"]
+    assert option["usable_bits_per_s"] == pytest.approx(rate, rel=0.01)
+
+
+def test_the_round_trips_of_a_relay_slow_short_steps(diloco) -> None:
+    line = f"{FAR} -H 24 --params 1M --step 0.3 --latency 100ms --json --sites"
+    direct, relayed = (json.loads(diloco(f"{line} {x}"))["options"][0] for x in (2, 1))
+    assert direct["measured_h"] == pytest.approx(24, abs=0.5)
+    assert relayed["measured_h"] > 27
+
+
+def test_the_plan_names_unused_chips(diloco) -> None:
+    assert "leave 8 of the 32 chips unused" in diloco(f"{FAR} -H 24 --ranks 12")
+    assert "unused" not in diloco(f"{FAR} -H 24")
+
+
 ISLAND = f"{SIZED} --params 70e9"
 
 
