@@ -212,7 +212,7 @@ async def test_a_recovery_is_striped_both_ways(tmp_path, monkeypatch, striped, a
             hub.learner(trained, "a", optimizer=given, tokens_per_step=1)
         )
         await train_until(given, lambda: donor.global_step > 0)
-        recipient = hub.learner(new, "b", optimizer=taken, tokens_per_step=1)
+        recipient = hub.learner(new, "b", optimizer=taken, recover="peer", tokens_per_step=1)
         joining = asyncio.create_task(stack.enter_async_context(recipient))
         await train_until(given, joining.done)
         await joining
