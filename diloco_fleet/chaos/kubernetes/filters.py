@@ -181,7 +181,8 @@ class FilterBarrier:
         """Returns the name under which every cluster reaches a process; empty if it has none."""
         if name == REDIS:
             return self._fleet.workload(name)
-        # A shard has such a name only with the router. The filter skips one that does not resolve.
+        if is_shard(name) and not self._fleet.has_shard_services():
+            return ""
         return self._fleet.stable_pod(name) if _serves(name) else ""
 
     def _live_pods(self, names: Iterable[str]) -> list[tuple[Cluster, Object]]:

@@ -168,6 +168,11 @@ class KubernetesFleet:
             if node
         }
 
+    def has_shard_services(self) -> bool:
+        """Whether each shard is reached at a Service of its pod's name, as behind the router."""
+        listed = (_setting(pod, "DILOCO_SHARD_ADDRESSES") for pod in self._pods.values())
+        return any(x.startswith("$(POD_NAME)-shard-0:") for x in listed)
+
     def workload(self, name: str) -> str:
         """Returns the name of the workload that starts a process."""
         return self._places[name].service

@@ -218,6 +218,13 @@ def test_filters_isolate_a_standby_and_an_island_until_healed(both, hub, far):
     assert (removed(hub), removed(far)) == ({"synchronizer-1"}, set(names_of(pods)))
 
 
+def test_a_synchronizer_keeps_shards_that_it_dials_at_their_services(both, hub):
+    listed = {"name": "DILOCO_SHARD_ADDRESSES", "value": "$(POD_NAME)-shard-0:50051"}
+    hub.pod("synchronizer-0")["spec"]["containers"][0]["env"].insert(0, listed)
+    cut(both, ("synchronizer-0",), ("synchronizer-1",))
+    assert "synchronizer-0-shard-0" in applied(hub)["synchronizer-0"]["allow"]
+
+
 def test_remote_learners_in_neither_group_keep_their_leader(both, hub):
     cut(both, ("synchronizer-0",), ("synchronizer-1",))
     rules = applied(hub)["synchronizer-0"]
