@@ -158,15 +158,19 @@ def drifting():
 
 
 async def train_until(optimizer, condition):
-    def step():
+    """Steps rarely, because a step blocks the event loop that the hub runs in."""
+    waiting = asyncio.create_task(until(condition))
+    while not waiting.done():
         optimizer.step()
-        return condition()
-
-    await until(step)
+        await asyncio.wait([waiting], timeout=0.3)
+    waiting.result()
 
 
 @pytest.mark.redis
-@pytest.mark.parametrize(("num_shards", "kind"), [(1, "ReplicateResponse"), (2, "ReadResponse")])
+@pytest.mark.parametrize(
+    ("num_shards", "kind"),
+    [pytest.param(1, "ReplicateResponse", marks=pytest.mark.release), (2, "ReadResponse")],
+)
 async def test_a_standby_copies_over_stripes_under_tls(tmp_path, striped, num_shards, kind):
     (key := tmp_path / "key").write_text("a key of sixteen bytes")
     run = shard_kit.settings_for(
