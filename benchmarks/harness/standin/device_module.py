@@ -32,6 +32,8 @@ def fill(kind: str, count: int) -> None:
     vars(getattr(torch, kind)).update(contents)
     if kind == "cuda":
         vars(torch.cuda.random).update(_random_numbers())
+        torch.cuda.nvtx.range_push = lambda message: 0
+        torch.cuda.nvtx.range_pop = lambda: 0
     for index in range(count):
         default_generators.append(torch.Generator(f"{kind}:{index}"))
         library().set_default_generator(default_generators[-1]._cdata)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 
-import torch
+import torch.cuda.nccl
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
@@ -26,5 +26,5 @@ def replace_nccl(kind: str) -> None:
     c10d._new_process_group_helper = create_with_gloo
     c10d.default_pg_nccl_timeout = dist.default_pg_timeout
     dist.is_nccl_available = lambda: True
-    torch._C._nccl_version = lambda: 2 << 32 | 27 << 16  # 2.27.0
+    torch.cuda.nccl.version = lambda: (2, 27, 0)
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP has no timer for this device.
