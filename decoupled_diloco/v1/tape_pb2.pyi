@@ -127,6 +127,7 @@ class TapeTerm(_message.Message):
     WARMS_UP_VOCABULARY_FIELD_NUMBER: _builtins.int
     RETURNS_DISCARDED_DATA_FIELD_NUMBER: _builtins.int
     STEPS_SPAN_ROUNDS_FIELD_NUMBER: _builtins.int
+    SITES_SHARE_RECOVERY_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_AT_REST_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
@@ -160,6 +161,8 @@ class TapeTerm(_message.Message):
     """True if samples whose steps reached no fragment are leased again, unlike in earlier versions."""
     steps_span_rounds: _builtins.bool
     """True if one step of a slower learner serves several rounds, unlike in earlier versions."""
+    sites_share_recovery: _builtins.bool
+    """True if one inner state at a time crosses a relayed site's link, unlike in earlier versions."""
     snapshots_at_rest: _builtins.bool
     """True if a snapshot can hold the last round of the training, unlike in earlier versions."""
     @_builtins.property
@@ -190,11 +193,12 @@ class TapeTerm(_message.Message):
         warms_up_vocabulary: _builtins.bool = ...,
         returns_discarded_data: _builtins.bool = ...,
         steps_span_rounds: _builtins.bool = ...,
+        sites_share_recovery: _builtins.bool = ...,
         snapshots_at_rest: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,8 @@
 The shell relays the bytes. This module chooses the donor, limits each donor to one recipient at a
 time, and replaces a donor that fails. A recovery may take any time, and is late only when it
 stops making progress.
+
+Behind a relay, only a site's first learner takes the state over the link. The others wait for it.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.versions import Incarnation
@@ -49,6 +51,8 @@ class Recovery:
         phase: its current phase.
         donor: id and incarnation of the current donor.
         tried: ids of all donors asked so far.
+        neighbour: while it has no donor, the learner of its site that is about to become one.
+        asked_at: when the current donor was asked, seconds.
         due_at: deadline for the next progress, seconds.
         is_blocked: True while the bytes wait for the recipient.
         is_copying: True once the current donor has started to copy.
@@ -64,9 +68,22 @@ class Recovery:
     phase: Phase = Phase.CHOOSING
     donor: tuple[str, Incarnation] | None = None
     tried: list[str] = field(default_factory=list)
+    neighbour: str = ""
+    asked_at: float = 0.0
     due_at: float = 0.0
     is_blocked: bool = False
     is_copying: bool = False
+
+
+class _NextDonor(NamedTuple):
+    """A learner that has recovered, and can donate to its site after its first step.
+
+    That step may take long, or even wait for the others, so they expect it only until ``due_at``.
+    """
+
+    learner_id: str
+    incarnation: Incarnation
+    due_at: float
 
 
 class RecoveryTracker:
@@ -80,6 +97,7 @@ class RecoveryTracker:
         self._state = state
         self._recoveries: dict[str, Recovery] = {}
         self._num_given: Counter[str] = Counter()
+        self._next_donors: dict[str, _NextDonor] = {}  # by site
 
     @property
     def is_idle(self) -> bool:
@@ -98,10 +116,12 @@ class RecoveryTracker:
                 if recovery is not None and self._gives_to(recovery, event.learner_id):
                     self._drop_donor(recovery, event.reason, event.message)
             case ev.RecoveryEnded():
-                self._recoveries.pop(event.recovery_id, None)
+                self._ended(event, now)
 
     def advance(self, now: float) -> None:
         """Ends void recoveries, replaces failed donors and asks free ones."""
+        if self._next_donors:
+            self._next_donors = {k: x for k, x in self._next_donors.items() if now < x.due_at}
         for recovery in list(self._recoveries.values()):
             if self._end_if_void(recovery, now):
                 continue
@@ -114,6 +134,8 @@ class RecoveryTracker:
         for recovery in self._recoveries.values():
             if recovery.phase is not Phase.CHOOSING:
                 yield recovery.due_at
+            elif recovery.neighbour and recovery.site in self._next_donors:
+                yield self._next_donors[recovery.site].due_at
 
     def waits(self, now: float) -> list[tuple[Waiting, float]]:
         """Returns each recovery's wait, with the seconds since the recovery began."""
@@ -156,6 +178,15 @@ class RecoveryTracker:
         recovery.phase = Phase.DELIVERING if is_whole else Phase.SENDING
         recovery.is_blocked = event.is_blocked or is_whole
 
+    def _ended(self, event: ev.RecoveryEnded, now: float) -> None:
+        recovery = self._recoveries.pop(event.recovery_id, None)
+        if recovery is not None and recovery.site and recovery.phase is Phase.DELIVERING:
+            # A longer wait would cost more than another transfer.
+            patience_s = now - recovery.asked_at + self._state.settings.heartbeat_timeout_s
+            self._next_donors[recovery.site] = _NextDonor(
+                recovery.learner_id, recovery.incarnation, now + patience_s
+            )
+
     # -- decisions ---------------------------------------------------------------------------------
 
     def _end_if_void(self, recovery: Recovery, now: float) -> bool:
@@ -195,14 +226,16 @@ class RecoveryTracker:
             self._end(recovery, Reason.NO_DONOR, self._why_none(recovery))
             return
         # Waiting for a neighbour costs less than a transfer over the site's link.
-        able = [x for x in able if recovery.site and x.site == recovery.site] or able
-        free = [x for x in able if not self._gives(x.learner_id)]
-        if not free:
+        near = [x for x in able if recovery.site and x.site == recovery.site]
+        recovery.neighbour = "" if near else self._coming_neighbour(recovery.site)
+        free = [x for x in near or able if not self._gives(x.learner_id)]
+        if recovery.neighbour or not free:
             return
         donor = min(free, key=lambda x: self._rank(x, recovery))
         recovery.donor = (donor.learner_id, donor.incarnation)
         recovery.tried.append(donor.learner_id)
         recovery.phase = Phase.ASKED
+        recovery.asked_at = now
         recovery.is_blocked = recovery.is_copying = False
         recovery.due_at = now + self._limit_s(donor.learner_id)
         self._num_given[donor.learner_id] += 1
@@ -215,6 +248,20 @@ class RecoveryTracker:
                 known_global_steps=recovery.known,
             )
         )
+
+    def _coming_neighbour(self, site: str) -> str:
+        """Returns a site's learner that is receiving a state, or has one and has yet to step."""
+        if not site or not self._state.rules.sites_share_recovery:
+            return ""
+        for other in self._recoveries.values():
+            if other.site == site and other.donor is not None:
+                return other.learner_id
+        expected = self._next_donors.get(site)
+        if expected is None or self._is_recovering(expected.learner_id):
+            return ""
+        learner = self._state.roster.current(expected.learner_id, expected.incarnation)
+        is_coming = learner is not None and learner.live and not learner.stepped
+        return expected.learner_id if is_coming else ""
 
     def _rank(self, learner: Learner, recovery: Recovery) -> tuple[int, int, int, str]:
         """Prefers the fewest missing versions, then the fewest donations, then the newest."""
@@ -229,8 +276,11 @@ class RecoveryTracker:
             and not learner.quarantine
             and len(learner.known_global_steps) == len(recovery.known)
             and learner.learner_id not in recovery.tried
-            and all(r.learner_id != learner.learner_id for r in self._recoveries.values())
+            and not self._is_recovering(learner.learner_id)
         )
+
+    def _is_recovering(self, learner_id: str) -> bool:
+        return any(r.learner_id == learner_id for r in self._recoveries.values())
 
     def _gives(self, learner_id: str) -> bool:
         return any(self._gives_to(r, learner_id) for r in self._recoveries.values())
@@ -284,6 +334,8 @@ def _is_donor(recovery: Recovery, learner_id: str) -> bool:
 
 
 def _detail(recovery: Recovery) -> str:
+    if recovery.neighbour:
+        return f"{recovery.neighbour} brings the inner state to the site, and donates after a step"
     if recovery.donor is None:
         return "every possible donor is busy with another recovery"
     donor = recovery.donor[0]

@@ -35,5 +35,8 @@ class Rules:
     steps_span_rounds: bool = True
     """One step of a slower learner serves several rounds, and no longer stretches the pace."""
 
+    sites_share_recovery: bool = True
+    """One learner of a relayed site recovers over its link, and then donates to the others."""
+
     snapshots_at_rest: bool = True
     """Once the training is over, a snapshot holds the last round instead of awaiting the next."""

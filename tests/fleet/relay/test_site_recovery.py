@@ -5,12 +5,15 @@ import asyncio
 import pytest
 import torch
 
+from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client import OptimizerState
 from learner_client.sync import single_lane
 from learner_client.sync.lane import Lane
+from synchronizer_server.core.events import QuorumSet
 from tests.support.synchronizer.relay_kit import site_fleet, site_settings
 from tests.support.synchronizer.shard_kit import Model
+from tests.support.tiers import for_release
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
@@ -18,6 +21,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 async def join(fleet, name, *, gradient=None):
     """Returns the learner's optimizer, which has stepped if it is given a gradient."""
     model = Model()
+    model.train_a_step(sum(name.encode()))  # Equal weights would need no download.
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=0.9)
     if gradient is not None:
         for weight in model.weights:
@@ -55,6 +59,25 @@ async def test_the_state_comes_from_the_site_and_stays_there(tmp_path, monkeypat
     donors, share_sent = await recovery(tmp_path)
     assert donors == ["east-0"]
     assert share_sent <= 0
+
+
+@pytest.mark.parametrize("num_shards", [1, *for_release(2)])
+async def test_the_model_and_the_state_cross_once_for_four_new_learners(tmp_path, num_shards):
+    run = site_settings(num_learners=7, quorum=2, startup_wait_s=0.0)
+    async with site_fleet(tmp_path, run, num_shards=num_shards, names=()) as fleet:
+        donors = [await join(fleet, name, gradient=1.0) for name in ("a-hub", "b-hub")]
+        await fleet.relayed()
+        await fleet.rounds(1)
+        fleet.replica.engine.handle(QuorumSet(quorum=7))  # No update adds to the bytes.
+        joining = asyncio.gather(*(join(fleet, f"east-{i}") for i in range(4)))
+        while not (await asyncio.wait([joining], timeout=0.05))[0]:
+            for learner in fleet.learners:
+                learner.step(num_tokens=8)
+        state = momenta(donors[0])
+        assert all(torch.equal(momenta(x), state) for x in joining.result())
+        once = fleet.weights().nbytes + state.nbytes
+        await until(lambda: fleet.site.bytes_down >= once)
+        assert fleet.site.bytes_down < 1.01 * once
 
 
 async def test_if_the_lane_fails_the_state_comes_through_the_hub(tmp_path, monkeypatch):

@@ -27,12 +27,14 @@ class Bench(Script):
         for name in names:
             self.has(name, self.versions_now)
 
-    def join(self, name: str) -> list[ef.Effect]:
+    def join(self, name: str, site: str = "") -> list[ef.Effect]:
         """Also beyond the planned number."""
         before = self.lives.get(name)
         self.lives[name] = Incarnation(1, 1 if before is None else before.number + 1)
         return self.feed(
-            ev.LearnerJoined(learner_id=name, incarnation=self.lives[name], shard=ord(name[0]))
+            ev.LearnerJoined(
+                learner_id=name, incarnation=self.lives[name], shard=ord(name[0]), site=site
+            )
         )
 
     @property
@@ -125,6 +127,58 @@ def test_a_learner_gets_the_state_of_one_that_has_every_version() -> None:
     assert bench.waiting() == {"recovery of c": "delivery"}
     bench.feed(ev.RecoveryEnded(recovery_id="r"))
     assert bench.waiting() == {}
+
+
+def joining_site() -> Bench:
+    """Learner c of a relayed site recovers from a, while its neighbour d has yet to ask."""
+    bench = Bench("a", "b")
+    for name in "cd":
+        bench.join(name, site="east")
+        bench.open(name)
+    bench.ask("c", site="east")
+    return bench
+
+
+def deliver_to_c(bench: Bench) -> list[str]:
+    found = bench.progress("for c", "a", is_whole=True)
+    return found + news(bench.feed(ev.RecoveryEnded(recovery_id="for c")))
+
+
+@pytest.mark.parametrize("asks_late", [False, True])
+def test_a_site_waits_for_the_neighbour_that_brings_the_state(asks_late: bool) -> None:
+    bench = joining_site()
+    if asks_late:
+        assert deliver_to_c(bench) + bench.ask("d", site="east") == []
+    else:
+        assert bench.ask("d", site="east") + deliver_to_c(bench) == []
+    (asked,) = only(bench.has("c", bench.versions_now), ef.AskDonor)
+    assert (asked.learner_id, asked.recipient_id) == ("c", "d")
+
+
+def test_the_wait_for_a_neighbours_first_step_lasts_about_one_transfer() -> None:
+    bench = joining_site()
+    timeout_s = bench.core.state.settings.heartbeat_timeout_s
+    bench.ask("d", site="east")
+    for _ in range(8):
+        assert bench.pass_time(timeout_s / 4) + bench.progress("for c", "a") == []
+    assert deliver_to_c(bench) + bench.pass_time(2.9 * timeout_s) == []
+    bench.pass_time(0.2 * timeout_s)
+    assert bench.waiting() == {"recovery of d": "donor_copy"}
+
+
+def test_a_neighbour_whose_recovery_breaks_is_not_awaited() -> None:
+    bench = joining_site()
+    bench.ask("d", site="east")
+    bench.feed(ev.RecoveryEnded(recovery_id="for c"))
+    assert bench.waiting() == {"recovery of d": "donor_copy"}
+
+
+@pytest.mark.parametrize(("site", "is_shared"), [("", True), ("west", True), ("east", False)])
+def test_other_sites_and_earlier_tapes_wait_for_no_neighbour(site: str, is_shared: bool) -> None:
+    bench = joining_site()
+    bench.core.state.rules = Rules(sites_share_recovery=is_shared)
+    bench.ask("d", site=site)
+    assert bench.waiting()["recovery of d"] == "donor_copy"
 
 
 def test_there_is_no_donor_before_the_first_merge() -> None:
