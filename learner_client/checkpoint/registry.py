@@ -31,6 +31,7 @@ from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, flatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of
 from learner_client.checkpoint.resharding import Box, TensorShard, whole_box
+from learner_client.checkpoint.saved_copies import SavedCopies, read_ranges
 from learner_client.checkpoint.stateful import Stateful, StatefulObjects
 from learner_client.checkpoint.training_state import (
     COPY_MARK,
@@ -42,6 +43,7 @@ from learner_client.checkpoint.training_state import (
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
 from learner_client.model.device_order import DeviceOrder
+from learner_client.model.handles import Published
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
 from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
@@ -73,6 +75,7 @@ class Registry:
     Attributes:
         can_save: whether files can hold the states. Peers need only the optimizer.
         objects: the further objects.
+        saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
     """
 
     _rank, _world_size = 0, 1
@@ -93,6 +96,7 @@ class Registry:
         self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
         self._copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
+        self.saved_copies = SavedCopies()
         named = list((stateful or {}).values())
         layers = (x for each in optimizers for x in layers_of(each))
         self._unsaved = {
@@ -132,7 +136,13 @@ class Registry:
         """Whether `capture` may be called now."""
         return True
 
-    def capture(self, merged: Collection[str], target: Location, keep: str) -> TrainingState:
+    def capture(
+        self,
+        merged: Collection[str],
+        target: Location,
+        keep: str,
+        published: Mapping[int, Published],
+    ) -> TrainingState:
         """Copies all but the learner's resume point. Call it on the training thread, between steps.
 
         Args:
@@ -140,6 +150,7 @@ class Registry:
                 so they are saved only if training has changed them.
             target: the file that the caller will write. An island's ranks write beside it.
             keep: the id of the island's checkpoint that is there now.
+            published: the copies applied last, of which an island's ranks save their ranges.
         """
         self.release()
         weights, extra = self.objects.capture()
@@ -171,6 +182,7 @@ class Registry:
 
     def finish_restore(self) -> None:
         """Restores the rest, after the join and on the training thread, whose device is current."""
+        self.saved_copies.keep({})
         finish, self._finish = self._finish, None
         if finish is not None:
             finish()
@@ -327,6 +339,7 @@ class Registry:
         # objects, so its integers go to the object named "data".
         extra: Tensors = copied(own.extra) or flatten(f"{OBJECT_MARK}data", own.data)
         rng, num_ranks = copied(own.rng), reader.num_ranks
+        ranges = read_ranges(reader, self._rank, size)
 
         def finish() -> None:
             if extent != "optimizer":
@@ -344,6 +357,7 @@ class Registry:
                     write_values(tensor, values)
             self._changed |= {x.name for k, x in shards.items() if not live[k].requires_grad}
             self.objects.restore_optimizer(extra)
+            self.saved_copies.keep(ranges)
             self._finish = finish
 
         return restore

@@ -42,8 +42,8 @@ class ResumePoint:
         fingerprint: fingerprint of the layout.
         local_step: local step.
         counters: steps and tokens, and where each fragment's counters start.
-        published: version and published copy (fp32, CPU) applied last, by fragment. An island saves
-            no copies, because no rank has them whole. It downloads them again when it resumes.
+        published: version and published copy (fp32, CPU) applied last, by fragment. An island has
+            only the versions here, because its ranks save their own ranges; see `SavedCopies`.
         cut: the snapshot that the state belongs to, or None if it was saved between steps.
         leases: the data leases, for a snapshot of a run that leases data. Otherwise None.
         trace: the position on the tape (see `Tracer.saved`). Empty if no tape is recorded.

@@ -37,6 +37,8 @@ EXACT: Final = (Source.GIVEN, Source.SNAPSHOT)
 CHECKPOINTS: Final = (Source.OWN, Source.EARLIER_SNAPSHOT, Source.OTHER)
 """The files that the fleet may have left behind. The best is first."""
 
+RECENT_SYNCS: Final = 5
+"""A younger checkpoint is not worth a peer's state, which is larger than all the missed updates."""
 _LONG_SYNCS: Final = 2.0
 _LONG_S: Final = 10.0
 """A transfer is long if it exceeds both, so that short syncs alone do not make it so."""
@@ -78,16 +80,14 @@ class Offer:
         source: the source.
         num_steps: the optimizer's own count of its steps.
         num_global_steps: the global steps over which the state was trained since it was fresh.
-        is_current: whether it was saved less than one full synchronization ago.
-        age_syncs: the full synchronizations since it was saved.
+        age_syncs: the full synchronizations since it was saved; infinite until the join shows them.
         wait: the time that it still needs to arrive.
     """
 
     source: Source
     num_steps: float = math.inf
     num_global_steps: float = math.inf
-    is_current: bool = False
-    age_syncs: float = 0.0
+    age_syncs: float = math.inf
     wait: Wait = field(default_factory=Wait)
 
 
@@ -134,8 +134,8 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
 def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice:
     if file.source is not Source.OTHER and recover != "peer":
         return Choice(file.source, f"recover is {recover}")
-    if file.source is not Source.OTHER and file.is_current:
-        return Choice(file.source, "that is less than one full synchronization old")
+    if file.source is not Source.OTHER and file.age_syncs < RECENT_SYNCS:
+        return Choice(file.source, f"that is less than {RECENT_SYNCS} full synchronizations old")
     if peer is None:
         return Choice(file.source, "no peer gave its state")
     # After a restart of the whole fleet, the first peer to train may have started fresh.

@@ -19,6 +19,7 @@ from learner_client.island.frozen import IslandFrozen
 from learner_client.island.mover import FragmentMover
 from learner_client.island.ranks import Ranks
 from learner_client.island.replicas import ReplicaCheck
+from learner_client.island.saved_copies import IslandCopies
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.export_names import ExportNames
@@ -50,6 +51,7 @@ class IslandParameters(DividedModel):
         model: the whole model.
         replicas: verifies the tensors that several ranks hold.
         carrier: encodes and updates the fragments on all ranks.
+        saved_copies: takes the published copies into checkpoints and back.
         replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
         align_copies: as in ``ModuleParameters``. Every rank calls it for itself.
         transfers: as in ``ModuleParameters``, for this rank.
@@ -100,6 +102,7 @@ class IslandParameters(DividedModel):
         Shares(calls, exchange)
         connections = None if search is None else Connections(calls, exchange, search)
         mover = FragmentMover(ranks, calls, exchange)
+        self.saved_copies = IslandCopies(calls, exchange, mover)
         self.carrier: IslandCarrier = IslandCarrier(self.model.tensors, calls, connections, mover)
 
     def settle(self) -> None:

@@ -53,7 +53,9 @@ from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
+from learner_client.island.saved_copies import IslandCopies, Numbered
 from learner_client.island.state_transfer import StateTransfers
+from learner_client.model.handles import Published
 from learner_client.model.inner_state import OptimizerState, copied, parameter_of
 from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
@@ -83,6 +85,7 @@ class IslandRegistry(Registry):
         # One thread, so that the ranks use `_background` in the same order.
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="island-checkpoint")
         self._calls, self._transfers = calls, StateTransfers(calls, parameters.carrier)
+        self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole = model = parameters.model
         self._shards: list[dict[str, TensorShard]] = [{} for _ in range(ranks.world_size)]
         for name, placement in model.placements.items():
@@ -107,11 +110,20 @@ class IslandRegistry(Registry):
         """See `Registry`."""
         return self._ranks.are_listening
 
-    def capture(self, merged: Collection[str], target: Location, keep: str) -> TrainingState:
+    def capture(
+        self,
+        merged: Collection[str],
+        target: Location,
+        keep: str,
+        published: Mapping[int, Published],
+    ) -> TrainingState:
         """See `Registry`. The other ranks start to write their files."""
         released = self._calls.held.take_released()
         checkpoint_id = secrets.token_hex(6)
-        return self._on_all(self._save, list(merged), str(target), checkpoint_id, keep, released)
+        copies = self.saved_copies.numbered(published)
+        return self._on_all(
+            self._save, list(merged), str(target), checkpoint_id, keep, released, copies
+        )
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """See `Registry`."""
@@ -170,8 +182,14 @@ class IslandRegistry(Registry):
             for rank, (x, size, groups) in enumerate(rows)
         ]
 
-    def _save(
-        self, merged: list[str], target: str, checkpoint_id: str, keep: str, released: list[int]
+    def _save(  # noqa: PLR0917 - orders are called by position
+        self,
+        merged: list[str],
+        target: str,
+        checkpoint_id: str,
+        keep: str,
+        released: list[int],
+        published: Numbered,
     ) -> TrainingState:
         self._free(released)
         weights, extra = self.objects.capture()
@@ -189,6 +207,7 @@ class IslandRegistry(Registry):
         if (source := places.index(places[self._rank])) != self._rank:
             live, inner, kinds = buffers, {}, {}
         state = self._on_each(lambda: self._keep(copied(live), copy(inner), extra))
+        state = replace(state, learner=self.saved_copies.own_ranges(published))
         holding = Holding(
             boxes={name: boxes[name] for name in live},
             inner=list(kinds),

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.v1 import synchronizer_pb2
@@ -33,6 +34,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.settings import RECOVER_MODES
 from learner_client.core.origin import Origin
 from learner_client.core.sources import EXACT, Choice, Offer, Source, best_source
+from learner_client.model.handles import Published
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.donor import Donor
@@ -183,6 +185,10 @@ class StateManager:
             ):
                 self._try(source, finder.read(source, paths.pop(source)))
 
+    def saved_copy(self, fragment: Fragment) -> Published | None:
+        """Returns a fragment's published copy from the restored file, if it has one. It blocks."""
+        return None if self._path is None else self._states.saved_copies.assemble(fragment)
+
     def _try(self, source: Source, found: Found | None) -> None:
         if found is None:
             return
@@ -203,16 +209,16 @@ class StateManager:
 
     def _resume(self, saved: ResumePoint) -> None:
         self.saved, self._fresh_at = saved, saved.fresh_at
-        if self._exchange.is_divided:  # An island has no use for the copies of a single process.
+        if self._exchange.is_divided:  # Its ranks take their ranges through `saved_copy`.
             saved.drop_copies()
 
     def _best(self, *offers: Offer, published: Mapping[int, Version] | None = None) -> Choice:
         """Ranks offers together with the state that the optimizer holds."""
         if self._held is not None:
-            now, then = published or {}, self._versions
-            is_current = any(now.get(p) == x for p, x in then.items())
-            age_syncs = max(_newest(now) - _newest(then), 0) / max(len(then), 1)
-            offers += (replace(self._held, is_current=is_current, age_syncs=age_syncs),)
+            age_syncs = math.inf
+            if published:
+                age_syncs = max(_newest(published) - _newest(self._versions), 0) / len(published)
+            offers += (replace(self._held, age_syncs=age_syncs),)
         elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
             offers += (Offer(Source.SCRIPT, num_steps),)
         return best_source(offers, self._options.recover)
@@ -416,9 +422,9 @@ class StateManager:
 
     def _capture(self, target: Location, keep: str) -> TrainingState:
         own = replace(self.resume_point(), is_void=self._is_void)
-        state = self._states.capture(self._merged, target, keep)
+        state = self._states.capture(self._merged, target, keep, self._exchange.bases)
         self._report_problems(Reason.CHECKPOINT_FAILED)
-        return replace(state, learner=own.to_dict(copy=False))
+        return replace(state, learner=state.learner | own.to_dict(copy=False))
 
     def _record_file(self, finder: Finder, journal: Journal) -> None:
         source, path = self._held and self._held.source, self._path

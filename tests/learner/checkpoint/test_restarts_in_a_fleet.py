@@ -27,6 +27,7 @@ from tests.support.synchronizer.shard_kit import running
 pytestmark = pytest.mark.asyncio
 SETTINGS = make_settings(num_learners=3, startup_wait_s=0.0, grace=False)
 """With a grace window, a restarted leader would wait a heartbeat timeout for absent learners."""
+STALE_ROUNDS = sources.RECENT_SYNCS * SETTINGS.num_fragments
 
 
 class Script:
@@ -118,7 +119,7 @@ async def test_a_peer_replaces_a_stale_checkpoint_unless_it_started_fresh(
     async with serving(settings=SETTINGS) as fleet:
         first = await trained(fleet, tmp_path, 60 if peer_mode == "params" else 6)
         async with Script(fleet, tmp_path, "b", recover=peer_mode) as peer:
-            await peer.rounds(6)
+            await peer.rounds(STALE_ROUNDS)
             async with Script(fleet, tmp_path, recover=mode).beside(peer) as again:
                 assert again.source == source
                 assert (again.num_steps == first.num_steps) == (source == "checkpoint")
@@ -138,7 +139,7 @@ async def test_a_recent_checkpoint_ends_a_transfer_that_would_take_many_syncs(
     async with serving(settings=SETTINGS) as fleet:
         first = await trained(fleet, tmp_path)
         async with Script(fleet, tmp_path, "b") as peer:
-            await peer.rounds(6)
+            await peer.rounds(STALE_ROUNDS)
             async with Script(fleet, tmp_path).beside(peer) as again:
                 assert (again.source, again.num_steps) == ("checkpoint", first.num_steps)
                 assert "to arrive" in again.learner.status.state_reason

@@ -10,7 +10,7 @@ import pytest
 
 from learner_client import load_training_state, save_training_state
 from synchronizer_server.node.restore import restore_store
-from tests.learner.checkpoint.test_restarts_in_a_fleet import SETTINGS, Script
+from tests.learner.checkpoint.test_restarts_in_a_fleet import SETTINGS, STALE_ROUNDS, Script
 from tests.support.learner.learner_kit import descend
 from tests.support.synchronizer.shard_kit import running
 
@@ -119,7 +119,7 @@ async def started(script, fleet, history, folder, offered):
             async with script:
                 yield
             return
-        await peer.rounds(8)
+        await peer.rounds(STALE_ROUNDS)
         set_steps(peer.optimizer, PEER)
         async with script.beside(peer):
             yield

@@ -7,9 +7,10 @@ import pytest
 from learner_client.core.sources import Download, Offer, Source, Wait, best_source
 
 OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in Source} | {
-    "current": Offer(Source.OWN, 50, 50, is_current=True),
+    "current": Offer(Source.OWN, 50, 50, age_syncs=4.9),
+    "borrowed": Offer(Source.OTHER, 50, 50, age_syncs=0),
     "young": Offer(Source.PEER, num_global_steps=49),
-    "recent": Offer(Source.OWN, 50, 50, age_syncs=3),
+    "recent": Offer(Source.OWN, 50, 50, age_syncs=5),
     "old": Offer(Source.OWN, 50, 50, age_syncs=30),
     "distant": Offer(Source.PEER, wait=Wait(30, 5)),
     "large": Offer(Source.PEER, wait=Wait(300, 1.5)),
@@ -28,12 +29,12 @@ OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in Source} | {
         ("earlier_snapshot other", "peer", "earlier_snapshot", "no peer"),
         ("other", "peer", "other", "no peer"),
         ("own peer", "peer", "peer", "newer than its own checkpoint"),
-        ("current peer", "peer", "own", "one full synchronization"),
+        ("current peer", "peer", "own", "less than 5 full synchronizations"),
         ("recent distant", "peer", "own", "5.0 more to arrive"),
         ("recent large", "peer", "peer", "newer"),
         ("recent quick", "peer", "peer", "newer"),
         ("old distant", "peer", "peer", "newer"),
-        ("other distant", "peer", "peer", "newer"),
+        ("borrowed distant", "peer", "peer", "newer"),
         ("distant", "peer", "peer", "no checkpoint"),
         ("own young", "peer", "own", "more global steps"),
         ("other young", "peer", "other", "more global steps"),

@@ -1,0 +1,98 @@
+"""Takes the ranks' ranges of the published copies into an island's checkpoint, and back."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from decoupled_diloco.layout import Fragment
+from learner_client.checkpoint.saved_copies import SavedCopies, is_covered, range_key
+from learner_client.island.calls import Call, Calls
+from learner_client.island.exchange import FragmentExchange
+from learner_client.island.messages import Message
+from learner_client.island.mover import FragmentMover
+from learner_client.model.buffer_pool import host_vector
+from learner_client.model.handles import Published, PublishedHandle
+
+Numbered = Sequence[Sequence[int]]
+"""Pairs of a fragment and the number of its published copy in ``calls.held``."""
+
+
+class IslandCopies(SavedCopies):
+    """The `SavedCopies` of an island. Ranges move between ranks only if the layout has changed."""
+
+    def __init__(self, calls: Calls, exchange: FragmentExchange, mover: FragmentMover) -> None:
+        super().__init__()
+        self._calls = calls
+        self._exchange = exchange
+        self._mover = mover
+        calls.jobs |= {"saved spans": self._report_spans, "assemble": self._assemble}
+
+    # -- on rank 0 -------------------------------------------------------------------------
+
+    def numbered(self, published: Mapping[int, Published]) -> Numbered:
+        """Describes published copies for `own_ranges`. Keep them until all ranks have called it."""
+        return [(fragment, self._calls.held.number(x)) for fragment, x in published.items()]
+
+    def assemble(self, fragment: Fragment) -> PublishedHandle | None:
+        """See `SavedCopies`."""
+        replies = self._calls.run("saved spans", self._mover.plan(fragment))
+        spans = sorted((*span, rank) for rank, x in enumerate(replies) for span in x.value)
+        if not is_covered(fragment, ((start, stop) for start, stop, _ in spans)):
+            return None
+        published = self._calls.held.add(PublishedHandle())
+        self._calls.run("assemble", fragment.index, spans, self._calls.held.number(published))
+        return published
+
+    # -- on every rank ---------------------------------------------------------------------
+
+    def own_ranges(self, published: Numbered) -> dict[str, Tensor]:
+        """Returns the tensors for this rank's file. They never change, and so are not copied."""
+        return {
+            range_key(fragment, part.span.start): self._calls.held.shares[number]
+            for fragment, number in published
+            for part in self._exchange.own_parts(fragment, 0)
+        }
+
+    def _report_spans(self, _: Call, fragment: int) -> Message:
+        return Message(self._spans(fragment))
+
+    def _assemble(
+        self, call: Call, fragment: int, spans: Sequence[Sequence[int]], number: int
+    ) -> None:
+        """Fills this rank's range. ``spans`` has the start, stop and rank of each saved one."""
+        rank = self._calls.rank
+        own = self._exchange.own_parts(fragment, 0)
+        vector = host_vector(sum(part.span.num_elements for part in own))
+        targets: dict[int, list[Tensor]] = {}
+        for part in own:
+            for start, stop, holder in spans:
+                if len(target := _overlap(vector, part.span.start, start, stop)):
+                    targets.setdefault(holder, []).append(target)
+
+        sends = self._cut_by_owner(fragment)
+        kept = {rank: sends.pop(rank)} if rank in sends else {}
+        receives = {k: host_vector(sum(map(len, x))) for k, x in targets.items() if k != rank}
+        call.exchange(sends, receives)
+        for holder, flat in (receives | kept).items():
+            pieces = torch.split_with_sizes(flat, list(map(len, targets[holder])))
+            for target, piece in zip(targets[holder], pieces, strict=True):
+                target.copy_(piece)
+        self._calls.held.shares[number] = vector
+
+    def _cut_by_owner(self, fragment: int) -> dict[int, Tensor]:
+        """Returns the saved elements on this rank, end to end, by the rank that owns them now."""
+        saved = sorted(self._ranges.get(fragment, {}).items())
+        cut = {}
+        for part in self._exchange.parts(fragment, 0):
+            pieces = [_overlap(x, at, part.span.start, part.span.stop) for at, x in saved]
+            if any(map(len, pieces)):
+                cut[part.rank] = torch.cat(pieces)
+        return cut
+
+
+def _overlap(vector: Tensor, at: int, start: int, stop: int) -> Tensor:
+    """Returns those of the elements ``start`` to ``stop`` that a range beginning ``at`` has."""
+    return vector[max(start - at, 0) : max(stop - at, 0)]
