@@ -61,6 +61,7 @@ help:
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; needs TORCH=cuda'
+	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
 	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
@@ -110,6 +111,7 @@ test: TIER := fast
 # A third worker keeps two cores busy while a test waits.
 test: PYTEST += -n 3
 test-fleets: TIER := integration
+test-fleets: PYTEST += --ignore=tests/gpu
 test-release-suite: TIER := release
 test test-fleets test-release-suite: $(STAMP)
 	@$(PYTEST_ENV) $(BIN)/python $(PYTEST) --tier=$(TIER) $(ARGS)
@@ -132,8 +134,15 @@ test-integrations test-release-integrations: $(LAYER)/.installed
 TEST_DEVICE ?= cuda
 .PHONY: test-gpu
 test-gpu: $(STAMP)
-	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes \
-		tests/gpu tests/learner/model/test_parameters.py::test_a_gpu_capture_is_unaffected_by_the_next_step $(ARGS)
+	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes tests/gpu $(ARGS)
+
+.PHONY: test-standin standin
+test-standin: $(STAMP)
+	@TEST_DEVICE=standin $(PYTEST_ENV) $(BIN)/python $(PYTEST) -m 'not release' tests/gpu $(ARGS)
+
+# Compiles the simulated device, which the first test would otherwise do.
+standin: $(STAMP)
+	@$(BIN)/python -m benchmarks.harness.standin true
 
 .make/trainers-%/.installed: $(STAMP) requirements/%.lock scripts/integrations_environment.py
 	@$(BIN)/python scripts/integrations_environment.py --venv $(@D) --layer $*

@@ -38,6 +38,7 @@ LONG = (
     *("tests/simulation/test_core_mutants", "tests/fleet/chaos/test_kubernetes_run"),
     *("tests/extras/test_extras_examples", "tests/extras/test_extras_pretrained"),
     *("tests/learner/test_readme_loop", "benchmarks/tests/"),
+    "tests/gpu/test_training",  # Its nodes must meet before other tests make them drift apart.
 )
 """Other files that take long although they have few tests."""
 FLEETS_BEGIN_WITHIN = 0.7

@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, test-chart, test-integrations, test-fleets, test-containers]
+        stage: [lint, test, test-chart, test-integrations, test-standin, test-fleets, test-containers]
     steps:
       - uses: actions/checkout@v5
         with:

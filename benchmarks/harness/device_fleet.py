@@ -120,6 +120,7 @@ class DeviceFleet:
         order = order | {"answer": stem.with_suffix(".jsonl")}
         text = json.dumps(order, default=lambda path: {"$path": os.fspath(path)})
         variables = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"}
+        variables |= dict.fromkeys(("RANK", "LOCAL_RANK", "WORLD_SIZE"))  # of a surrounding job
         if self.is_simulated:
             variables |= {HAZARD_LOG: str(self.hazard_log), "CUDA_VISIBLE_DEVICES": None}
         command = [sys.executable, "-uP", device_rank.__file__, text]

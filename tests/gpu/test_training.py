@@ -1,4 +1,4 @@
-"""`make test-gpu`: learners and islands on this machine's GPUs. Other targets use the CPU.
+"""`make test-gpu`: learners and islands on this machine's GPUs. Others use the stand-in.
 
 Started on several nodes with torchrun's variables, as `diloco doctor --island` is, the islands span
 all of them.
@@ -17,6 +17,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save
 
+from benchmarks.harness.released import ROOT
+from benchmarks.harness.standin.observations import HAZARD_LOG
 from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import Address, is_loopback
 from diloco_fleet.commands.doctor import text_of
@@ -28,20 +30,17 @@ from diloco_fleet.doctor.transport import check_rdma
 from diloco_fleet.local.plan import free_ports
 from learner_client import load_published
 from tests.gpu import training
+from tests.support.devices import TEST_DEVICE
+from tests.support.tiers import for_release
 
-DEVICE = os.environ.get("TEST_DEVICE", "cpu")
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+
 ROUNDS = 48
 WAIT_S = 240
 
 
 @pytest.fixture(scope="module")
 def meeting():
-    if DEVICE == "cuda" and not torch.cuda.device_count():
-        pytest.fail(
-            f"torch {torch.__version__} sees no GPU; check nvidia-smi, and install a CUDA build "
-            "with: make test-gpu TORCH=cuda",
-            pytrace=False,
-        )
     with ExitStack() as stack:
         try:
             nodes = read_nodes(os.environ) if "TEST_DEVICE" in os.environ else Nodes()
@@ -58,7 +57,8 @@ def ranks_per_node(kind, meeting):
     if kind in training.SINGLE:
         return 1
     nodes, needed = meeting.nodes, {"ddp": 1, "fsdp2": 1, "tp": 2, "fsdp2+tp": 4}[kind]
-    available = -(-max(needed, 2) // nodes.count) if DEVICE == "cpu" else torch.cuda.device_count()
+    has_gpus = TEST_DEVICE == "cuda"
+    available = torch.cuda.device_count() if has_gpus else -(-max(needed, 2) // nodes.count)
     count = min(meeting.share(f"{kind} ranks", nodes.num_ranks or available))
     count = 1 << count.bit_length() - 1
     if count * nodes.count < needed:
@@ -68,11 +68,15 @@ def ranks_per_node(kind, meeting):
     return count
 
 
-def run_fleet(kind, num_ranks, meeting, folder):
+def run_fleet(kind, num_ranks, meeting, fleet):
     """Runs this node's ranks, and on node 0 the synchronizer."""
     nodes, is_single = meeting.nodes, kind in training.SINGLE
     port, rendezvous = meeting.share(f"{kind} ports", free_ports(0, 0))[0]
     variables = {k: x for k, x in os.environ.items() if not k.startswith("PET_")}
+    folder = fleet.folder
+    if fleet.is_simulated:
+        variables |= {"PYTHONPATH": str(ROOT), HAZARD_LOG: str(fleet.hazard_log)}
+        variables.pop("CUDA_VISIBLE_DEVICES", None)
     host = own_host = nodes.address.host
     if is_loopback(nodes.address):
         variables = {"GLOO_SOCKET_IFNAME": "lo"} | variables
@@ -90,7 +94,7 @@ def run_fleet(kind, num_ranks, meeting, folder):
         *("-m", "torch.distributed.run", f"--nnodes={nodes.count}", f"--node-rank={nodes.index}"),
         *(f"--master-addr={host}", f"--master-port={rendezvous}", f"--nproc-per-node={num_ranks}"),
     ]
-    script = [training.__file__, kind, DEVICE, str(Address(host, port)), str(folder)]
+    script = [training.__file__, kind, TEST_DEVICE, str(Address(host, port)), str(folder)]
     train = script if is_single else torchrun + script
     with ExitStack() as stack:
         for arguments in (train,) if nodes.index else (serve, train):
@@ -101,31 +105,25 @@ def run_fleet(kind, num_ranks, meeting, folder):
 
 
 @pytest.mark.release
-@pytest.mark.timeout(600)
-def test_the_ranks_of_all_nodes_form_one_group(meeting, capsys):
-    findings = [*check_group(meeting, DEVICE), *check_rdma(meeting.nodes.count)]
+def test_the_ranks_of_all_nodes_form_one_group(meeting, on_device, capsys):
+    device = "cpu" if on_device.is_simulated else on_device.device  # The check reads NCCL's log.
+    findings = [*check_group(meeting, device), *check_rdma(meeting.nodes.count)]
     with capsys.disabled():
         click.echo("\n".join(["", *map(text_of, findings)]))
     assert exit_code_of(findings) == 0
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    "kind",
-    [
-        *(pytest.param(x, marks=pytest.mark.integration) for x in ("single", "fsdp2")),
-        *(
-            pytest.param(x, marks=pytest.mark.release)
-            for x in ("compiled", "ddp", "tp", "fsdp2+tp")
-        ),
-    ],
+    "kind", ["single", "fsdp2", *for_release("compiled", "ddp", "tp", "fsdp2+tp")]
 )
-def test_every_copy_is_whole_and_all_ranks_end_with_the_published_weights(kind, meeting, tmp_path):
+def test_every_copy_is_whole_and_all_ranks_end_with_the_published_weights(
+    kind, meeting, on_device, tmp_path
+):
     with ExitStack() as stack:
         if kind in training.SINGLE:  # Each node tests its own.
             meeting = stack.enter_context(closing(Meeting(Nodes(), WAIT_S)))
         num_ranks = ranks_per_node(kind, meeting)
-        run_fleet(kind, num_ranks, meeting, tmp_path)
+        run_fleet(kind, num_ranks, meeting, on_device)
         first = meeting.nodes.index * num_ranks
         ranks = [load_file(tmp_path / f"rank-{first + x}") for x in range(num_ranks)]
         records = [(x.pop("spreads"), x.pop("losses")) for x in ranks]
@@ -140,7 +138,7 @@ def test_every_copy_is_whole_and_all_ranks_end_with_the_published_weights(kind, 
 
 def assert_published(weights, store):
     torch.manual_seed(0)
-    published = training.Model(training.WIDTHS[DEVICE])
+    published = training.Model(training.WIDTHS[TEST_DEVICE])
     initial = [x.detach().clone() for x in published.marker.parameters()]
     assert load_published(published, store) == ROUNDS
     for marker, first in zip(published.marker.parameters(), initial, strict=True):

@@ -25,7 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from learner_client import Island, Learner
 
 SINGLE = ("single", "compiled")
-WIDTHS = {"cpu": 32, "cuda": 1024}
+WIDTHS = {"cpu": 32, "standin": 32, "cuda": 1024}
 """On a GPU, a matrix spans several pinned slabs."""
 RISE = 2.0**-6
 BATCH = 64
@@ -68,14 +68,14 @@ def whole(parameter):
     return (parameter.full_tensor() if isinstance(parameter, DTensor) else parameter).detach().cpu()
 
 
-def train(kind, device, address):
+def train(kind, device, width, address):
     """Returns the final weights, the losses, and each step's largest spread of a marker's rise."""
     torch.manual_seed(0)
-    model = Model(WIDTHS[device]).to(device)
+    model = Model(width).to(device)
     module, number = parallelized(model, kind, device)
-    optimizer = torch.optim.AdamW(model.trained.parameters(), lr=0.1 / WIDTHS[device])
+    optimizer = torch.optim.AdamW(model.trained.parameters(), lr=0.1 / width)
     torch.manual_seed(number)
-    inputs, losses, spreads = torch.randn(BATCH, WIDTHS[device]).to(device), [], []
+    inputs, losses, spreads = torch.randn(BATCH, width).to(device), [], []
     initial = [local(x).clone() for x in model.marker.parameters()]
     member = Learner(model, address=address, learner_id="a") if kind in SINGLE else None
     with member or Island(module, address=address, learner_id="a") as learner:
@@ -99,11 +99,20 @@ def train(kind, device, address):
 
 
 def main(kind, device, address, folder):
+    width = WIDTHS[device]
+    if device == "standin":
+        from benchmarks.harness import standin
+
+        standin.install()
+        torch.compiler.set_stance(force_backend="aot_eager")  # Inductor would need Triton.
+        device = "cuda"
     if device == "cuda":
         torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
     if kind not in SINGLE:
         dist.init_process_group("nccl" if device == "cuda" else "gloo")
-    save_file(train(kind, device, address), Path(folder, f"rank-{os.environ.get('RANK', '0')}"))
+    save_file(
+        train(kind, device, width, address), Path(folder, f"rank-{os.environ.get('RANK', '0')}")
+    )
     if kind not in SINGLE:
         dist.destroy_process_group()
 

@@ -16,7 +16,7 @@ from tests.support.programs import MissingProgram, require
 ROOT = Path(__file__).parents[2]
 WORKFLOW = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
 STAGES = WORKFLOW["jobs"]["stage"]["strategy"]["matrix"]["stage"]
-LIBRARIES = ".venv-integrations/.installed"
+PREPARED = (".venv-integrations/.installed", "standin")
 FAKE_CONDA = """
 case "$*" in *helm*) [ helm != "$FAILING" ] || exit 1 ;; *) exit ;; esac
 until [ "$1" = --prefix ]; do shift; done
@@ -51,7 +51,7 @@ def run_ci(tmp_path):
             "CI_LACKS": lacks,
         }
         code = subprocess.call(["bash", tmp_path / ".ci/run", *stages], env=os.environ | variables)
-        return code, sorted(x for x in (tmp_path / "made").read_text().split() if x != LIBRARIES)
+        return code, sorted(x for x in (tmp_path / "made").read_text().split() if x not in PREPARED)
 
     return run
 

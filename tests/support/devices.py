@@ -21,6 +21,7 @@ def on_device(tmp_path):
     from benchmarks.harness.device_fleet import DeviceFleet
     from benchmarks.harness.standin.native import UnavailableError
     from benchmarks.harness.standin.observations import check_hazards
+    from diloco_fleet.doctor.nodes import read_nodes
 
     class Fleet(DeviceFleet):
         def start(self, *arguments, ranks=0, **options):
@@ -35,6 +36,8 @@ def on_device(tmp_path):
             f"torch {torch.__version__} sees no GPU; check nvidia-smi, and install a CUDA build "
             "with: make test-gpu TORCH=cuda"
         )
+    if TEST_DEVICE == "cuda" and read_nodes(os.environ).is_spare:
+        pytest.skip("another process acts for this node")
     with ExitStack() as stack:
         try:
             fleet = Fleet(stack, tmp_path, TEST_DEVICE)
