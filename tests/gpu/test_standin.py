@@ -44,6 +44,15 @@ def shows_a_copy_only_after_a_wait(device):
     assert [each.kind for each in standin.events] == ["wait"]
 
 
+def orders_the_copies_of_a_stream(device):
+    """DeepSpeed's offload passes gradients through pinned memory like this."""
+    pinned = torch.ones(4).pin_memory()
+    for _ in range(3):
+        pinned.copy_(2 * pinned.to(device, non_blocking=True), non_blocking=True)
+    assert pinned.isnan().all()
+    assert pinned.to(device).tolist() == pinned.tolist() == [8] * 4
+
+
 def runs_behind_the_host(device):
     with torch.Stream(device) as side:
         standin.busy(1e4)
@@ -95,6 +104,7 @@ def has_generators_of_its_own(device):
     [
         refuses_to_mix_devices,
         shows_a_copy_only_after_a_wait,
+        orders_the_copies_of_a_stream,
         runs_behind_the_host,
         counts_bytes_and_launches,
         fails_on_request,
