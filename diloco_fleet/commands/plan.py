@@ -422,6 +422,10 @@ def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
     )
     if rank.island_bits_per_s:
         text += f" and {with_unit(rank.island_bits_per_s, RATE)}/s to the other ranks"
+    text += (
+        f". Its fragments in flight take at most {size(round(rank.device_bytes))} on its GPU, and "
+        f"pin at most {size(round(rank.pinned_bytes))} more on the host"
+    )
     text = textwrap.fill(f"{text}.", 100)
     if not (lacking := rank.shortages(hosts)):
         return text

@@ -127,7 +127,8 @@ def _learners(model: FleetModel, rank: RankLoad, gpus_per_node: int) -> Values:
     checkpoint_bytes = _CHECKPOINT_BYTES * model.params
     upload_s = checkpoint_bytes / rank.num_ranks / _UPLOAD_BYTES_PER_S
     storage_gib = _gib(2 * checkpoint_bytes / pods)
-    memory_gib = gpus * _SCRIPT_GIB_PER_GPU + _gib(MARGIN * gpus * rank.memory_bytes)
+    rank_bytes = MARGIN * rank.memory_bytes + rank.pinned_bytes
+    memory_gib = gpus * _SCRIPT_GIB_PER_GPU + _gib(gpus * rank_bytes)
     cores = gpus * _CORES_PER_GPU + cores_for(gpus * rank.busy_cores)
     return {
         "learner": {

@@ -8,12 +8,13 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout.in_flight import most_on_device, most_pinned
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from diloco_fleet.planning.model import MOST_OF_LINK, RATE, SIZE, FleetModel
 from synchronizer_server.capacity import costs
 from synchronizer_server.core.pacing import Pace
-from synchronizer_server.core.spans import span_of
+from synchronizer_server.core.spans import longest_span, span_of
 
 
 class UnitCost(NamedTuple):
@@ -72,6 +73,8 @@ class RankLoad:
         num_ranks: the ranks of one learner.
         num_holders: those that hold a range. A range is at least one slab.
         memory_bytes: peak host memory, with a checkpoint in flight, in the slowest learner.
+        pinned_bytes: the bound on further host memory that a GPU pins, however slow the learner.
+        device_bytes: the bound on GPU memory.
         busy_cores: cores that are busy on average.
         hub_bits_per_s: traffic with the synchronizer, in the busier direction.
         island_bits_per_s: traffic with the other ranks, in each direction.
@@ -80,6 +83,8 @@ class RankLoad:
     num_ranks: int
     num_holders: int
     memory_bytes: float
+    pinned_bytes: float
+    device_bytes: float
     busy_cores: float
     hub_bits_per_s: float
     island_bits_per_s: float
@@ -87,7 +92,7 @@ class RankLoad:
     def shortages(self, hosts: Hosts) -> list[str]:
         """Returns which of ``memory``, ``cores`` and ``link`` the hosts lack."""
         lacks = {
-            "memory": self.memory_bytes > hosts.rank_memory,
+            "memory": self.memory_bytes + self.pinned_bytes > hosts.rank_memory,
             "cores": self.busy_cores > hosts.rank_cores,
             "link": self.island_bits_per_s > MOST_OF_LINK * hosts.rank_link,
         }
@@ -108,10 +113,13 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     cpu_ns = ALONE.cpu_ns + is_island * EXCHANGE.cpu_ns + more_wire * _ns_per_wire_byte()
     own, copy = model.params / holders, STATE_COPY_BYTES * model.params / num_ranks
     relayed = 0.0 if hosts.rank_routes else model.params - own
+    fragment_bytes = costs.FP32_BYTES * model.params / run.num_fragments / num_ranks
     return RankLoad(
         num_ranks=num_ranks,
         num_holders=holders,
         memory_bytes=own * memory + copy + relayed * sum(wire) * _share_in_flight(run),
+        pinned_bytes=fragment_bytes * most_pinned(run.overlap, longest_span(run.num_fragments)),
+        device_bytes=fragment_bytes * most_on_device(),
         busy_cores=(own * cpu_ns + relayed * _passing_ns(run)) * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,

@@ -259,6 +259,12 @@ def test_ranks_divide_a_learners_work_and_pay_for_their_exchange(diloco) -> None
         assert more[key] == pytest.approx(some[key] / 8)
 
 
+def test_the_plan_counts_the_fragments_in_flight_of_the_slowest_possible_learner(diloco) -> None:
+    rank, fragment = rank_of(diloco, "--ranks 8"), 4 * 70e9 / 24 / 8
+    assert rank["device_bytes"] == pytest.approx(5 * fragment)
+    assert rank["pinned_bytes"] == pytest.approx(39 * fragment)
+
+
 def test_error_feedback_adds_a_residual_to_each_rank(diloco, tmp_path) -> None:
     (tmp_path / "f.toml").write_text("[run]\nerror_feedback = true")
     plain, fed = (rank_of(diloco, f"--ranks 8 {x}") for x in ("", "--config f.toml"))

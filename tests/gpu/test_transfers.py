@@ -1,0 +1,149 @@
+"""Transfers keep their order and their bound however far the device lags."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+import torch
+from benchmarks.harness.standin.observations import HAZARD_LOG
+from torch import nn
+
+from benchmarks.harness import standin
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.layout.in_flight import MAX_STAGED, most_on_device, most_pinned
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client import Learner, ModuleParameters
+from learner_client.model import side_stream
+from learner_client.model.captures import HostCapture
+from learner_client.model.transfers import Transfers
+from tests.support.learner.learner_kit import NAME, local_vector, make_settings, train
+from tests.support.learner.served_synchronizer import served
+
+pytestmark = pytest.mark.integration
+
+ORDERING_CALLS = (
+    "self._outward.wait_stream(training)",
+    "training.wait_stream(self._inward)",
+    "loan.owner.wait_event(loan.end)",
+    "sleep_until(self.arrival)",
+)
+
+
+def is_sound_without(call: str) -> bool:
+    source = Path(side_stream.__file__).read_text(encoding="utf-8")
+    assert not call or source.count(call) == 1, "side_stream.py has changed"
+    mutant = ModuleType("mutant")
+    exec(source.replace(call, "pass") if call else source, vars(mutant))
+    mutant.SLAB_ELEMENTS = 8
+    standin.events.clear()
+    weights = torch.zeros(20, device="cuda")
+    side = mutant.SideStream(weights.device)
+    values, copies = torch.randn(4, 20), []
+    standin.busy(0.05)
+    for row in values:
+        side.to_device(side.pin([row]), [weights])
+        copies.append(side.to_host([weights], 20))
+    assert not [x for x in standin.events if x.kind == "wait"]
+    found = torch.zeros_like(values)
+    for copy, row in zip(copies, found, strict=True):
+        copy.read_into(row.split(7))
+    torch.accelerator.synchronize()
+    return torch.equal(found, values) and not standin.hazards()
+
+
+def delete_each_call() -> list[bool]:
+    del os.environ[HAZARD_LOG]
+    return [is_sound_without(call) for call in ("", *ORDERING_CALLS)]
+
+
+def test_values_arrive_and_each_call_that_orders_the_streams_is_needed(on_standin):
+    assert on_standin.run(delete_each_call) == [[True] + [False] * len(ORDERING_CALLS)]
+
+
+def round_trips(device: str) -> None:
+    side_stream.SLAB_ELEMENTS = 64
+    model = nn.Sequential(*(nn.Linear(9, 9) for _ in range(12)))
+    model[1].bfloat16()
+    parameters = ModuleParameters(model)
+    last = f"{device}:{max(torch.accelerator.device_count() - 1, 0)}"
+    for places in ([device], [device, "cpu", last], ["cpu"], [last]):
+        for index, layer in enumerate(model):
+            layer.to(places[index % len(places)])
+        for fragment in layout_in(make_settings(), parameters.tensors).fragments:
+            vector, buffer = torch.randn(2, fragment.num_elements)
+            capture = HostCapture(stamp=None, buffer=buffer, vector=buffer)
+            if device == "cuda":
+                torch.cuda._sleep(10_000_000)
+            parameters.stage(fragment, vector + 1 if fragment.index % 2 else vector)
+            parameters.write_fragment(fragment, vector)
+            parameters.capture(fragment, capture)
+            train(model)
+            if capture.wait is not None:
+                capture.wait()
+            assert torch.equal(buffer, parameters.local_view_of(fragment, vector))
+
+
+def test_a_capture_has_the_update_but_not_the_next_step_wherever_the_layers_move(on_device):
+    on_device.run(round_trips, on_device.device)
+
+
+def stage_all() -> list[bool]:
+    transfers, vector = Transfers(), torch.ones(16)
+    transfers.write([vector.cuda()], transfers.pin(vector))
+    for fragment in range(MAX_STAGED + 1):
+        transfers.stage(fragment, vector)
+    return [bool(transfers.take_staged(x, vector).slabs) for x in range(MAX_STAGED + 1)]
+
+
+def test_only_the_first_updates_are_pinned_ahead(on_standin):
+    assert on_standin.run(stage_all) == [[True] * MAX_STAGED + [False]]
+
+
+def peaks_by_state() -> dict[str, list[float]]:
+    count, size, numbers = 48, 32 * 32, standin.numbers
+    model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(count))).cuda()
+    peaks, idle, rounds = {}, numbers.memory, iter(range(1, 1000))
+
+    def publish(num_updates):
+        total = learner.status.num_updates + num_updates
+        for step in (next(rounds) for _ in range(num_updates)):
+            server.do(lambda x=step: service.publish(x % count, x, torch.ones(size)))
+        server.wait(lambda: learner.status.num_updates == total)
+
+    def run(state, *, num_steps, num_updates):
+        for _ in range(num_steps):
+            publish(num_updates)
+            standin.busy(0.05)
+            learner.step(num_tokens=1)
+        peaks[state] = [x / (4 * size) for x in (numbers.peak - idle, numbers.pinned)]
+
+    with (
+        served(num_fragments=count, sync_interval=count, overlap=2) as server,
+        Learner(model, learner_id=NAME, address=server.address, check_updates=False) as learner,
+    ):
+        service = server.service
+        server.wait(lambda: NAME in service._down)
+        run("steady", num_steps=5, num_updates=1)
+        run("no rounds", num_steps=10, num_updates=0)
+        run("catching up", num_steps=1, num_updates=count)
+        schedule = pb.Schedule(due_fragments=range(12))
+        server.do(lambda: service.send_to(NAME, schedule=schedule))
+        server.wait(lambda: len(learner._session.exchange.core.due.now()) == 12)
+        run("slower", num_steps=4, num_updates=10)
+        server.away()
+        run("slower in an outage", num_steps=6, num_updates=0)
+        assert all(
+            torch.equal(local_vector(learner, p), x[1]) for p, x in service.published.items()
+        )
+    assert numbers.memory == idle
+    return peaks
+
+
+def test_memory_in_flight_keeps_its_bound_in_every_state_of_the_fleet(on_standin):
+    (peaks,) = on_standin.run(peaks_by_state)
+    for state, (on_device, pinned) in peaks.items():
+        assert 0 < on_device <= most_on_device(), peaks
+        assert 0 < pinned <= most_pinned(2, span=10 if "slower" in state else 1), peaks
