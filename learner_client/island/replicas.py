@@ -12,7 +12,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -27,6 +27,7 @@ from decoupled_diloco.kernels import Floats
 from learner_client.island.blocks import Holder
 from learner_client.island.ranks import GROUP_NAME, Ranks
 from learner_client.island.whole_model import WholeModel
+from learner_client.model.devices import LateCopy
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.tensors import local_tensor, spread_elements
@@ -40,6 +41,10 @@ _MAX_DRIFT: Final = 0.25
 """As a share of a step. Kernels that are not deterministic stay far below it."""
 _MIN_STEP: Final = 0.05
 """As a share of the longest step of any tensor. A shorter one may be nothing but rounding."""
+_MAX_LOCAL_STEPS: Final = 64
+"""The longest period with which a script may average all its replicas, as in local SGD."""
+_MIN_SAMPLES: Final = 32
+"""Fewer elements may take equal steps by chance."""
 
 _REMEDY: Final = (
     "If they are shards, describe them with placement=... (docs/islands.md) and begin a new run. "
@@ -48,10 +53,23 @@ _REMEDY: Final = (
 
 Samples = dict[str, str]
 """Elements of a rank's tensors by name, as fp32 in base64."""
+Pair = tuple[Holder, Holder]
+
+
+class _Row(NamedTuple):
+    """A rank's weights after the island's last call, in the next backward pass, and now."""
+
+    before: Samples
+    used: Samples
+    after: Samples
+    first_step: tuple[str, list[int], list[int]] | None
 
 
 class ReplicaCheck:
     """Compares samples of the replicas in the first steps, and then ever more rarely.
+
+    Replicas that a step has moved apart are *suspects*. The script may average them after the
+    island's step, so they are followed into the next backward pass before they count as shards.
 
     Creating it is a collective. It leaves out what DTensor or DDP keeps equal.
 
@@ -72,15 +90,24 @@ class ReplicaCheck:
         *,
         is_on: bool,
     ) -> None:
-        self._own, self._parts, self._num_steps, self._has_warned = own, parts, 0, False
+        self._ranks = ranks
+        self._own = own
+        self._parts = parts
+        self._num_steps = 0
+        self._has_warned = False
         # Sharding that the island knows of explains the collectives of a forward pass.
         is_spread = any(isinstance(x, DTensor | View) for x in own.named.values())
         plain = [k for k, x in own.named.items() if x.requires_grad and not isinstance(x, DTensor)]
-        by_rank = list(map(set, ranks.share(plain if is_on and _leads_ddp(parts) else [])))
+        ignored = _ignored_by_ddp(parts)
+        self._ignored = {name for name in plain if own.named[name] in ignored}
+        checked = plain if _leads_ddp(parts) else sorted(self._ignored)
+        by_rank = list(map(set, ranks.share(checked if is_on else [])))
+        wanted = {whole_name(name) for names in by_rank[1:] for name in names}
         self._pairs = [
             (found[0], other)
-            for placement in model.placements.values()
-            for holders in placement.values()
+            for name, spec in model.specs.items()
+            if not wanted.isdisjoint((name, *spec.aliases))
+            for holders in model.placements[name].values()
             if (found := [x for x in holders if x.is_source and x.name in by_rank[x.rank]])
             for other in found[1:]
         ]
@@ -92,7 +119,13 @@ class ReplicaCheck:
             if first[a.rank] and first[b.rank] and first[a.rank][a.name] != first[b.rank][b.name]
         ]
         _warn_of_frozen(ranks, own, model)
+        self._may_step_locally = not (is_spread or self._ignored or self._unequal)
+        self._suspects: list[Pair] = []
+        self._suspected_at = 0
+        self._followed_step = 0
+        ranks.orders["follow replicas"] = self._follow
         self._before: Samples = {}
+        self._used: Samples = {}
         self._first_step = _FirstStep()
         self._hooks = contextlib.ExitStack()
 
@@ -100,49 +133,107 @@ class ReplicaCheck:
         """Call it after every call of the island, which may have written updates."""
         self.close()
         self._before = self._sample() if self._is_due(self._num_steps + 1) else {}
+        if self._followed_step > self._num_steps:
+            # A hook on the parameters sees every loop, whatever it calls and however it steps.
+            trained = (x for part in self._parts for x in part.parameters() if x.requires_grad)
+            for parameter in trained:
+                self._hooks.enter_context(parameter.register_hook(self._on_gradient))  # type: ignore[no-untyped-call]
         if self._unequal and not self._num_steps:
             for part in self._parts:
                 hook = part.register_forward_pre_hook(self._first_step.on_input, with_kwargs=True)
                 self._hooks.enter_context(hook)
                 self._hooks.enter_context(part.register_forward_hook(self._first_step.on_output))
 
-    def after_step(self) -> list[Any] | None:
+    def after_step(self) -> _Row | None:
         """Counts an inner step, and returns this rank's part of the argument of `judge`."""
         self._num_steps += 1
         if not self._is_due(self._num_steps):
             return None
         first_step = self._first_step.result() if self._num_steps == 1 else None
-        return [self._before, self._sample(), first_step]
+        return _Row(self._before, self._used or self._before, self._sample(), first_step)
 
     def close(self) -> None:
-        """Removes the hooks, which watch only the first step. Idempotent."""
+        """Removes the hooks, which watch only one step. Idempotent."""
         self._hooks.close()
 
-    def judge(self, rows: Sequence[Any]) -> str:
+    def judge(self, results: Sequence[Any]) -> str:
         """Returns a warning, or nothing. Rank 0 calls it with all results of `after_step`.
 
         Raises:
             UsageError: ``LAYOUT_MISMATCH`` if the first steps show that they are no replicas.
         """
-        if rows[0] is None or self._has_warned:
+        if results[0] is None or self._has_warned:
             return ""
-        for a, b in self._drifting(rows):
-            error = _mismatch(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
-            if self._num_steps <= _STRICT_STEPS:
-                raise error
-            self._has_warned = True
-            return error.message
-        return self._judge_first_step(rows) if self._num_steps == 1 else ""
+        rows = [_Row(*x) for x in results]
+        warning = self._judge_first_step(rows) if self._num_steps == 1 else ""
+        if self._suspects:
+            warning = self._judge_suspects(rows)
+        else:
+            self._suspects = list(self._drifting(rows))
+            self._suspected_at = self._num_steps
+        if self._suspects:
+            with self._ranks.order("follow replicas"):
+                self._follow()
+        return warning
 
-    def _judge_first_step(self, rows: Sequence[Any]) -> str:
+    def _follow(self) -> None:
+        """Has the next step compared too, with the weights that it uses."""
+        self._followed_step = self._num_steps + 1
+        self._used = {}
+
+    @torch.utils.hooks.unserializable_hook  # type: ignore[untyped-decorator]
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _on_gradient(self, _: Tensor) -> None:
+        self._used = self._used or self._sample()
+
+    def _judge_suspects(self, rows: Sequence[_Row]) -> str:
+        """Clears the suspects that the script has made equal again, and reports the others."""
+        suspects, apart = [], []
+        for pair in self._suspects:
+            before, used, after = map(_distance, *_samples_of(pair, rows))
+            if min(used, after) >= _MAX_DRIFT * before:
+                suspects.append(pair)
+                if before:  # Otherwise an update has made them equal, which says nothing.
+                    apart.append(pair)
+        num_waited = self._num_steps - self._suspected_at
+        self._suspects = suspects if num_waited < _MAX_LOCAL_STEPS else []
+        if not apart:
+            return ""
+        a, b = apart[0]
+        error = _mismatch(a.name, f"drifts apart between ranks {a.rank} and {b.rank}")
+        if self._suspected_at > _STRICT_STEPS:
+            self._has_warned = True
+            self._suspects = []
+            return error.message
+        if self._suspects and self._may_step_locally and not self._keeps_some_equal(rows):
+            return error.message if num_waited == 1 else ""
+        raise error
+
+    def _keeps_some_equal(self, rows: Sequence[_Row]) -> bool:
+        """Whether some replicas have taken one step together, as the layers around experts do."""
+        longest = longest_together = 0.0
+        for pair in self._pairs:
+            (_, used, after), (_, their_used, their_after) = _samples_of(pair, rows)
+            step = _distance(used, after)
+            longest = max(longest, step)
+            is_together = np.array_equal([used, after], [their_used, their_after])
+            if is_together and len(after) >= _MIN_SAMPLES:
+                longest_together = max(longest_together, step)
+        # Weight decay alone also moves replicas together, but not that far.
+        return longest_together > longest / 2
+
+    def _judge_first_step(self, rows: Sequence[_Row]) -> str:
         """Looks for shards that the join has made equal, and that got equal gradients.
 
         They never drift. Replicas may also share a forward pass, as with SyncBatchNorm, so that
         alone gets a warning. But ranks that then exchange nothing do not average their gradients.
         """
-        inputs, in_forward, after_forward = zip(*(x[2] for x in rows), strict=True)
+        inputs, in_forward, after_forward = zip(*(x.first_step or () for x in rows), strict=True)
         warning = ""
         for a, b in self._unequal:
+            if a.name in self._ignored:
+                finding = "is ignored by DDP and began with different weights on the ranks"
+                warning = warning or _mismatch(a.name, finding).message
             if inputs[a.rank] != inputs[b.rank] or b.rank not in in_forward[a.rank]:
                 continue
             finding = (
@@ -150,18 +241,16 @@ class ReplicaCheck:
                 "forward pass together"
             )
             # If only one rank has stepped, the script may broadcast its weights next.
-            is_equal = rows[a.rank][1][a.name] == rows[b.rank][1][b.name]
+            is_equal = rows[a.rank].after[a.name] == rows[b.rank].after[b.name]
             if is_equal and b.rank not in _reached(a.rank, after_forward):
                 raise _mismatch(a.name, f"{finding} and exchange no gradients")
             warning = warning or _mismatch(a.name, finding).message
         return warning
 
-    def _drifting(self, rows: Sequence[Any]) -> Iterator[tuple[Holder, Holder]]:
+    def _drifting(self, rows: Sequence[_Row]) -> Iterator[Pair]:
         found, longest = [], 0.0
         for pair in self._pairs:
-            (old, new), (their_old, their_new) = (
-                [_decoded(samples[x.name]) for samples in rows[x.rank][:2]] for x in pair
-            )
+            (old, _, new), (their_old, _, their_new) = _samples_of(pair, rows)
             step = max(_distance(old, new), _distance(their_old, their_new))
             longest = max(longest, step)
             # A script may step each tensor on one rank, and broadcast it after the island's step.
@@ -172,10 +261,12 @@ class ReplicaCheck:
                 yield pair
 
     def _is_due(self, step: int) -> bool:
-        return bool(self._pairs) and (step <= _STRICT_STEPS or step.bit_count() == 1)
+        is_regular = step <= _STRICT_STEPS or step.bit_count() == 1
+        return bool(self._pairs) and (is_regular or step == self._followed_step)
 
     def _sample(self) -> Samples:
-        return {name: _encoded(spread_elements(self._own.weights(name))) for name in self._names}
+        copy = LateCopy(spread_elements(self._own.weights(name)) for name in self._names)
+        return dict(zip(self._names, map(_encoded, copy.result()), strict=True))
 
 
 class _FirstStep:
@@ -211,6 +302,11 @@ class _FirstStep:
         return {x for group, n in self._counts.items() if n != before.get(group, 0) for x in group}
 
 
+def _samples_of(pair: Pair, rows: Sequence[_Row]) -> list[list[Floats]]:
+    """Returns the three samples of each of two replicas."""
+    return [[_decoded(samples[x.name]) for samples in rows[x.rank][:3]] for x in pair]
+
+
 def _reached(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
     """Returns the ranks that are linked to one, also through others, given each rank's peers."""
     found, new = set[int](), {rank}
@@ -237,10 +333,22 @@ def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> N
 
 def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
     """Whether this rank is the first of those that DDP keeps equal to it, if there are any."""
+    return not any(x.process_group.rank() for x in _ddp_wrappers(parts))
+
+
+def _ignored_by_ddp(parts: Sequence[nn.Module]) -> set[Tensor]:
+    """Returns the parameters that DDP was told neither to broadcast nor to average."""
+    return {
+        parameter
+        for wrapper in _ddp_wrappers(parts)
+        for name, parameter in wrapper.module.named_parameters()
+        if name in wrapper.parameters_to_ignore
+    }
+
+
+def _ddp_wrappers(parts: Sequence[nn.Module]) -> list[DistributedDataParallel]:
     wrappers = (getattr(x, "_orig_mod", x) for x in parts)
-    return not any(
-        x.process_group.rank() for x in wrappers if isinstance(x, DistributedDataParallel)
-    )
+    return [x for x in wrappers if isinstance(x, DistributedDataParallel)]
 
 
 def _count_collectives() -> dict[tuple[int, ...], float]:
@@ -265,7 +373,7 @@ def _digest_of(tensor: Tensor) -> str:
 
 
 def _encoded(values: Tensor) -> str:
-    return base64.b64encode(values.to("cpu", torch.float32, copy=True).numpy().tobytes()).decode()
+    return base64.b64encode(values.float().numpy().tobytes()).decode()
 
 
 def _decoded(text: str) -> Floats:

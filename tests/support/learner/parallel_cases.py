@@ -353,7 +353,7 @@ def replicas(which: str) -> str:
         Island(model, mode="local", settings=settings, **options) as island,
     ):
         try:
-            for step in range(1, 10):
+            for step in range(1, 70 if "local SGD" in which else 10):
                 after = train_step(step)
                 island.step(num_tokens=1)
                 after and after()

@@ -152,6 +152,15 @@ def loop(
     noise = torch.Generator().manual_seed(rank)
     groups = _grid_groups()[options["grid"]] if "grid" in options else [None]
 
+    if "ignored" in options:
+        ddp = nn.parallel.DistributedDataParallel
+        ddp._set_params_and_buffers_to_ignore_for_model(model, options["ignored"])
+        model = ddp(model)
+
+    def average_weights():
+        for parameter in model.parameters():
+            dist.all_reduce(parameter.data.div_(dist.get_world_size()))
+
     def step(number):
         optimizer.param_groups[0]["lr"] = 0.0 if number == 1 and options.get("warms_up") else 0.01
         optimizer.zero_grad()
@@ -166,6 +175,9 @@ def loop(
             for group in groups if averages(number, name) else ():
                 dist.all_reduce(parameter.grad, group=group)
             parameter.grad *= 1 + options.get("noise", 0) * torch.randn(8, 8, generator=noise)
+        if "period" in options and number % options["period"] == 0:
+            optimizer.step()
+            return average_weights() if options.get("averages_first") else average_weights
         if not options.get("broadcasts"):
             return optimizer.step()
         if rank == 0:
@@ -179,7 +191,18 @@ _experts = functools.partial(loop, averages=lambda _, name: name == "0.weight")
 _unequal = functools.partial(loop, has_one_seed=False)
 _summed = functools.partial(_unequal, has_one_batch=True, last=Summed)
 _halves = functools.partial(_summed, averages=lambda *_: False)
+_local = functools.partial(loop, averages=lambda *_: False)
 REPLICAS = {
+    "weights averaged after each step": lambda: _local(period=1),
+    "weights averaged, different first weights": lambda: _local(period=1, has_one_seed=False),
+    "local SGD": lambda: _local(period=5),
+    "local SGD, averaged first": lambda: _local(period=5, averages_first=True),
+    "local SGD, never averaged": _local,
+    "nothing but shards": lambda: _local(has_one_seed=False),
+    "experts that DDP ignores": lambda: _local(ignored=["1.weight"]),
+    "ignored experts with a placement": lambda: _local(ignored=["1.weight"], has_one_seed=False),
+    "ignored and averaged by hand": lambda: loop(ignored=["1.weight"]),
+    "ignored, with equal gradients": lambda: _unequal(ignored=["1.weight"]),
     "halves of a layer": _halves,
     "halves, called with keywords": lambda: _halves(keywords=True),
     "halves, accumulated": lambda: _halves(accumulated=2),
