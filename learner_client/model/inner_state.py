@@ -17,7 +17,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.core.prefixes import prefixes_in
 from learner_client.core.progress import note_progress
 from learner_client.model import safetensors_io, slots
-from learner_client.model.optimizers import Slots, is_partitioned, layers_of
+from learner_client.model.optimizers import Slots, is_partitioned, layers_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.parts import Model
 from learner_client.model.placed import PlacedModel, placed
@@ -110,9 +110,14 @@ class OptimizerState:
 
         Raises:
             UsageError: ``CONFIG_INVALID`` if a parameter is not in the model or is in two
-                optimizers.
+                optimizers, or if an optimizer's state cannot be found.
         """
-        self._parameters()
+        for optimizer in {x.optimizer for x in self._parameters().values()}:
+            if not (hasattr(optimizer, "state") or wrapped_by(optimizer)):
+                raise _unfit(
+                    f"{type(optimizer).__name__} has no attribute 'state', and holds no optimizers "
+                    "that do; pass an inner_state of your own, and call learner.step"
+                )
 
     def capture(self) -> dict[str, torch.Tensor]:
         """See ``InnerState``.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import torch
@@ -28,12 +28,23 @@ _KNOWN_LIBRARIES: Final = (
 
 def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizers that a wrapper delegates to; none for a plain optimizer."""
-    for name in _WRAPPED:
-        value = getattr(optimizer, name, None)
-        candidates = value if isinstance(value, list | tuple) else [value]
-        if found := [x for x in candidates if isinstance(x, Optimizer) and x is not optimizer]:
-            return found
-    return []
+    if (found := _known_inner(optimizer)) or hasattr(optimizer, "state"):
+        return found
+    # Its state must lie in optimizers that it holds, as in torchao's CPUOffloadOptimizer.
+    attributes = getattr(optimizer, "__dict__", {}).values()
+    values = (list(x.values()) if isinstance(x, Mapping) else x for x in attributes)
+    return list(dict.fromkeys(x for value in values for x in _others_in(value, optimizer)))
+
+
+def _known_inner(optimizer: Optimizer) -> list[Optimizer]:
+    """Returns the optimizers of a known kind of wrapper, which steps them in this order."""
+    found = (_others_in(getattr(optimizer, name, None), optimizer) for name in _WRAPPED)
+    return next(filter(None, found), [])
+
+
+def _others_in(value: object, wrapper: Optimizer) -> list[Optimizer]:
+    candidates = value if isinstance(value, list | tuple) else [value]
+    return [x for x in candidates if isinstance(x, Optimizer) and x is not wrapper]
 
 
 def layers_of(optimizer: Optimizer) -> list[Optimizer]:
@@ -48,7 +59,7 @@ def hookable_layers(optimizer: Optimizer) -> list[Optimizer]:
     """
     runs_hooks = getattr(type(optimizer).step, "hooked", False)
     has_hooks = "_optimizer_step_post_hooks" in vars(optimizer)
-    inner = wrapped_by(optimizer)
+    inner = _known_inner(optimizer)
     own = [optimizer] if runs_hooks and has_hooks else []
     return own + (hookable_layers(inner[-1]) if inner else [])
 

@@ -172,3 +172,33 @@ def test_an_optimizer_that_would_never_run_the_hook_is_refused():
     model = make_model()
     with raises(Reason.CONFIG_CONFLICT, "hooks", "learner.step", kind=UsageError):
         alone(model, Hookless(model.parameters()))
+
+
+class Offloading(torch.optim.Optimizer):
+    """Has no state itself, and one optimizer for a copy of each parameter, as torchao's has."""
+
+    def __init__(self, model):
+        self.copies = {x: x.detach().clone() for x in model.parameters()}
+        self.each = {x: torch.optim.AdamW([own]) for x, own in self.copies.items()}
+        self.param_groups = [x.param_groups[0] for x in self.each.values()]
+
+
+def test_the_state_of_an_offloading_optimizer_is_that_of_the_optimizers_within():
+    model = torch.nn.Linear(2, 2)
+    trained, fresh = Offloading(model), Offloading(model)
+    for parameter, own in trained.copies.items():
+        own.grad = torch.randn_like(own)
+        trained.each[parameter].step()
+    saved = OptimizerState(model, trained, weight_copies=trained.copies).capture()
+    OptimizerState(model, fresh, weight_copies=fresh.copies).restore(saved)
+    for parameter in model.parameters():
+        ours, theirs = (x.each[parameter].state[x.copies[parameter]] for x in (fresh, trained))
+        torch.testing.assert_close(ours, theirs, rtol=0, atol=0)
+
+
+def test_an_optimizer_that_hides_its_state_is_refused_with_a_remedy():
+    model = torch.nn.Linear(2, 2)
+    optimizer = Offloading(model)
+    del optimizer.each
+    with pytest.raises(UsageError, match="inner_state of your own"):
+        OptimizerState(model, optimizer, weight_copies=optimizer.copies)
