@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.devices import LateCopy
 from learner_client.model.tensors import sample_of
 
 _MIN_ELEMENTS: Final = 8
@@ -29,10 +30,10 @@ class _Probe:
     fragment: int
     name: str
     read: Callable[[], Tensor]
-    samples: list[Tensor]
+    samples: list[LateCopy]
 
     def take_sample(self) -> None:
-        self.samples.append(sample_of(self.read()).to(torch.float32, copy=True))
+        self.samples.append(LateCopy([sample_of(self.read())]))
 
 
 @dataclass(slots=True)
@@ -52,7 +53,7 @@ class SurvivalCheck:
     constraint on the weights reverts updates too, so that only gives a warning. The error needs
     proof that the loop remembers the old values; see `_were_remembered`.
 
-    While updates survive, the checks become rare, because each one waits for the device.
+    While updates survive, the checks become rare. On an accelerator, each ends one step later.
 
     Args:
         warn: takes a warning, which may repeat.
@@ -61,6 +62,7 @@ class SurvivalCheck:
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._probe: _Probe | None = None
+        self._late: _Probe | None = None
         self._streaks: dict[tuple[int, str], _Streak] = {}
         self._pause_steps = 0
         self._steps_left = 0
@@ -94,13 +96,24 @@ class SurvivalCheck:
             UsageError: ``CONFIG_CONFLICT`` once several updates of one tensor were undone in a row.
         """
         self._steps_left -= 1
+        if (late := self._late) is not None:
+            self._late = None
+            self._judge(late)
         if (probe := self._probe) is None:
             return
         probe.take_sample()
         if len(probe.samples) < 4:
             return
         self._probe = None
-        old, new, first, second = samples = torch.stack(probe.samples).cpu()
+        if probe.samples[-1].is_late:
+            self._late = probe
+            self._steps_left = self._pause_steps
+        else:
+            self._judge(probe)
+
+    def _judge(self, probe: _Probe) -> None:
+        samples = torch.stack([x.result()[0].float() for x in probe.samples])
+        old, new, first, second = samples
         update, from_old, next_step = _lengths(new - old, first - old, second - first)
         streak = self._streaks.get(key := (probe.fragment, probe.name))
         if from_old < _SMALL * update and next_step < _SMALL * update:

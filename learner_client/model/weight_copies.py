@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.devices import LateCopy
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
 from learner_client.model.subclasses import is_encoded
 from learner_client.model.tensors import local_tensor, sample_of
@@ -65,6 +66,7 @@ class WeightCopies:
         self._grouped: dict[Tensor, Tensor] = {}
         self._sizes: list[tuple[int, ...]] = []
         self._num_refreshes = 0
+        self._unread: dict[tuple[int, str], LateCopy] = {}
 
     def of(self, parameter: Tensor) -> Copies:
         """Returns the copies of a parameter as they are now.
@@ -117,16 +119,25 @@ class WeightCopies:
         """Searches the optimizers when their state has grown, and otherwise ever more rarely."""
         self._num_refreshes += 1
         sizes = [_sizes_of(layer) for layer in self._layers]
-        if sizes == self._sizes and self._num_refreshes.bit_count() > 1:
-            return
+        has_grown = sizes != self._sizes
         self._sizes = sizes
+        if has_grown or self._num_refreshes.bit_count() == 1:
+            self._sample_state()
+        # New state may be a copy that this very update must reach, which is worth a wait.
+        for key in [k for k, x in self._unread.items() if has_grown or x.is_ready()]:
+            samples = self._unread.pop(key).result()
+            pairs = list(zip(samples[::2], samples[1::2], strict=True))
+            if _are_close(pairs):
+                self._is_master[key] = _are_masters(pairs)
+
+    def _sample_state(self) -> None:
         for index, layer in enumerate(self._layers):
             self._grouped |= _grouped_masters(layer)
             # The copies in PyTorch's own optimizers are all in KNOWN_KEYS.
             if not type(layer).__module__.startswith("torch.optim."):
                 for key, pairs in _candidates(layer).items():
-                    if (index, key) not in self._is_master and _are_close(pairs):
-                        self._is_master[index, key] = _are_masters(pairs)
+                    if (index, key) not in self._is_master:
+                        self._unread[index, key] = LateCopy(x for pair in pairs for x in pair)
 
     def _of_view(self, view: View) -> Copies:
         if view.stepped is None:
@@ -209,7 +220,7 @@ def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
             if is_wanted and _fits(value, parameter) and not is_encoded(value):
                 weights = local_tensor(parameter)
                 pair = sample_of(local_tensor(value).view(weights.shape)), sample_of(weights)
-                candidates.setdefault(key, []).append((pair[0].to(weights.device), pair[1]))
+                candidates.setdefault(key, []).append(pair)
     return candidates
 
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout import Layout
 from learner_client.errors import some_of
+from learner_client.model.devices import LateCopy
 from learner_client.model.parameters import plain_name
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.state.exchange import Exchange
@@ -35,6 +36,7 @@ class FrozenCheck:
         self._exchange = exchange
         self._names: set[str] = set()
         self._first: dict[str, Tensor] = {}
+        self._unread: tuple[list[str], LateCopy] | None = None
         self._num_steps = 0
 
     def watch(self, names: Iterable[str]) -> None:
@@ -44,25 +46,38 @@ class FrozenCheck:
     def on_step(self, layout: Layout) -> None:
         """Warns, at most once, if parameters outside the layout have changed."""
         self._num_steps += 1
-        if self._num_steps == 1:
+        self._compare()
+        is_first = self._num_steps == 1
+        if is_first:
             self._names -= {spec.name for spec in layout.tensors}
-            self._first = self._samples()
-        elif self._num_steps >= _FIRST_CHECK and self._num_steps.bit_count() == 1:
-            now = self._samples()
-            if names := [name for name, x in self._first.items() if _differ(x, now.get(name, x))]:
-                self._names, self._first = set(), {}
-                self._exchange.warn(
-                    Reason.STATE_NOT_MERGED,
-                    f"the frozen parameters {some_of(names)} change in training, but the run does "
-                    "not merge or export them; begin the run with "
-                    'frozen_weights="shared", or make them buffers and name them in merged_buffers',
-                )
+        if is_first or (self._num_steps >= _FIRST_CHECK and self._num_steps.bit_count() == 1):
+            samples = self._samples()
+            copy = LateCopy(samples.values())
+            self._unread = list(samples), copy
+            if not copy.is_late:
+                self._compare()
+
+    def _compare(self) -> None:
+        """Compares the unread samples, if there are any, with the first of their names."""
+        if self._unread is None:
+            return
+        names, copy = self._unread
+        self._unread = None
+        now = {name: x.float() for name, x in zip(names, copy.result(), strict=True)}
+        if changed := [k for k, x in now.items() if _differ(self._first.setdefault(k, x), x)]:
+            self._names, self._first = set(), {}
+            self._exchange.warn(
+                Reason.STATE_NOT_MERGED,
+                f"the frozen parameters {some_of(changed)} change in training, but the run does "
+                "not merge or export them; begin the run with "
+                'frozen_weights="shared", or make them buffers and name them in merged_buffers',
+            )
 
     def _samples(self) -> dict[str, Tensor]:
         if self._model is None or not self._names:
             return {}
         return {
-            plain_name(name): sample_of(local_tensor(parameter)).to("cpu", torch.float32, copy=True)
+            plain_name(name): sample_of(local_tensor(parameter))
             for name, parameter in self._model.named_parameters()
             if plain_name(name) in self._names and _is_readable(parameter)
         }
