@@ -15,7 +15,7 @@ from torch import Tensor
 from decoupled_diloco.layout import Piece, Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from learner_client.island import transfers
-from learner_client.island.blocks import Routing, Run, Vector, all_of
+from learner_client.island.blocks import Blocks, Routing, Run, Vector, all_of
 from learner_client.island.calls import Call, Calls
 from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
@@ -24,6 +24,7 @@ from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import copy_all
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
+from learner_client.model.regions import Regions
 from learner_client.model.transfers import Staged
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
@@ -38,6 +39,8 @@ class _Plan(NamedTuple):
     """The routing without this rank's own blocks. From host memory, those take no detour."""
     is_exact: bool
     """Whether the model holds the fragment's published copy without rounding."""
+    reads: Regions
+    writes: Regions
 
 
 class _Arriving(NamedTuple):
@@ -82,15 +85,16 @@ class FragmentExchange:
 
     # -- on the training thread ------------------------------------------------------------
 
+    @torch.no_grad()
     def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
         """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
-        (routing, travelling, _) = self._plans[fragment]
+        routing, travelling, _, regions, _ = self._plans[fragment]
         weights = self._own.weights
         with self._calls.in_order():
             self._calls.held.drop(released)
             if self._own.transfers.has_devices:
                 flat = host_vector(transfers.size_of(routing.reads))
-                wait = self._own.transfers.read(transfers.in_local(routing.reads, weights), flat)
+                wait = self._own.transfers.read(self._own.weights_in(regions), flat)
                 self._shares[number] = _Arriving(flat, wait)
                 return
             flat = host_vector(transfers.size_of(travelling.reads))
@@ -101,21 +105,22 @@ class FragmentExchange:
             copy_all(pairs)
             self._shares[number] = flat, vector
 
+    @torch.no_grad()
     def write(self, fragment: int, number: int) -> None:
         """Writes the blocks that `spread` has brought into the model."""
-        (routing, travelling, _) = self._plans[fragment]
+        routing, travelling, _, _, regions = self._plans[fragment]
         weights = self._own.weights
-        regions = [(x.name, x.region) for x in all_of(routing.writes)]
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
                 specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
                 module.before_write({name for x in specs for name in (x.name, *x.aliases)})
             staged = self._shares.pop(number)
             if isinstance(staged, Staged):
-                with self._own.overwriting(fragment, regions):
-                    self._own.transfers.write(transfers.in_local(routing.writes, weights), staged)
+                with self._own.overwriting(fragment, regions) as blocks:
+                    self._own.transfers.write(blocks, staged)
                 return
             flat, vector = staged
+            self._own.transfers.follow(regions.parameters)
             with self._own.overwriting(fragment, regions):
                 pairs = transfers.in_flat(travelling.writes, weights, flat)
                 pairs += transfers.in_range(routing.writes.get(self._rank, ()), weights, vector)
@@ -125,7 +130,7 @@ class FragmentExchange:
 
     def gather(self, call: Call, fragment: int, number: int) -> Tensor:
         """Returns this rank's range of a copy, fp32 on the CPU."""
-        (routing, travelling, _) = self._plans[fragment]
+        routing, travelling, *_ = self._plans[fragment]
         copy = self._shares[number]
         if not isinstance(copy, _Arriving):
             return transfers.gather(call, self._rank, travelling, *copy)
@@ -135,7 +140,7 @@ class FragmentExchange:
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
-        (routing, travelling, _) = self._plans[fragment]
+        routing, travelling, *_ = self._plans[fragment]
         vector = self._shares[published]
         if not self._own.transfers.has_devices:
             self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
@@ -145,7 +150,7 @@ class FragmentExchange:
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
-        routing, _, is_exact = self._plans[fragment]
+        routing, _, is_exact, *_ = self._plans[fragment]
         if is_exact:
             return vector
         # Only a holder knows whether it has master weights.
@@ -195,7 +200,11 @@ class FragmentExchange:
         self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
-        self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact)
+        regions = self._regions_of(routing.reads), self._regions_of(routing.writes)
+        self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact, *regions)
+
+    def _regions_of(self, blocks: Blocks) -> Regions:
+        return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)
 
 
 def _box_of(piece: Piece) -> Box:

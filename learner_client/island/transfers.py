@@ -25,14 +25,10 @@ def size_of(blocks: Blocks) -> int:
     return sum(block.num_elements for block in all_of(blocks))
 
 
-def in_local(blocks: Blocks, local: Local) -> list[Tensor]:
-    """Returns each block as a view of its local tensor, in the order of a flat vector."""
-    return [local(x.name)[x.region] for x in all_of(blocks)]
-
-
 def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Returns each block as a view of a flat vector, and as a view of its local tensor."""
-    return list(zip(_cut(flat, all_of(blocks)), in_local(blocks, local), strict=True))
+    own = all_of(blocks)
+    return list(zip(_cut(flat, own), (local(x.name)[x.region] for x in own), strict=True))
 
 
 def in_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> list[tuple[Tensor, Tensor]]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Final
 
-import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -14,6 +13,8 @@ from learner_client.model.devices import is_capturing
 
 CHECK_EVERY: Final = 32
 """Inner steps between two walks over the model, which take time in proportion to its modules."""
+TENSORS_PER_STEP: Final = 128
+"""The most tensors that these walks visit per step, on average. More make them rarer."""
 
 _ISLAND: Final = "several ranks take part as one island, see docs/islands.md"
 
@@ -29,14 +30,14 @@ def check_single_process(model: nn.Module) -> None:
     _check_ties(model)
 
 
-def check_all_merged(model: nn.Module, merged: Container[torch.Tensor]) -> None:
-    """Checks that every trainable parameter is among the merged ones.
+def check_all_merged(model: nn.Module, merged: Container[int]) -> None:
+    """Checks that every trainable parameter is among the merged ones, given by their ``id``.
 
     Raises:
         UsageError: ``LAYOUT_MISMATCH``, naming the first that is not.
     """
     for name, parameter in model.named_parameters():
-        if parameter.requires_grad and parameter not in merged:
+        if id(parameter) not in merged and parameter.requires_grad:
             raise UsageError(
                 Reason.LAYOUT_MISMATCH,
                 f"parameter {name!r} was added, replaced or unfrozen after the Learner was made, "

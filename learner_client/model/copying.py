@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import Final
 
 import torch
@@ -16,16 +17,38 @@ _ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
 """Longer than any tensor. ctypes would otherwise create a type for each length."""
 _MIN_STREAMED: Final = 1 << 18
 """Elements from which a copy gains by bypassing the cache."""
+_MAX_JOINED: Final = 1 << 18
+"""Elements up to which a temporary vector on the host costs less than a view for each tensor."""
+
+_KIND: Final = attrgetter("__class__", "dtype", "is_cpu")
 
 
 def pack(tensors: Sequence[torch.Tensor], vector: torch.Tensor) -> None:
     """Copies tensors end to end into a vector."""
-    copy_all(zip(cut_like(vector, tensors), tensors, strict=True))
+    if not _suit_one_call(tensors):
+        copy_all(zip(cut_like(vector, tensors), tensors, strict=True))
+    elif tensors[0].is_cpu and len(vector) <= _MAX_JOINED:
+        vector.copy_(torch._utils._flatten_dense_tensors(tensors))  # type: ignore[no-untyped-call]
+    else:
+        torch._foreach_copy_(cut_like(vector, tensors), list(tensors))
 
 
 def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     """Undoes `pack`."""
-    copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
+    if _suit_one_call(tensors):
+        torch._foreach_copy_(list(tensors), cut_like(vector, tensors))
+    else:
+        copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
+
+
+def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
+    """Whether tensors are plain, and so alike that `copy_all` would sort them in vain."""
+    kinds = set(map(_KIND, tensors))
+    return (
+        len({kind[1:] for kind in kinds}) == 1
+        and all(kind[0] in (torch.Tensor, nn.Parameter) for kind in kinds)
+        and not (tensors[0].is_cpu and max(map(torch.Tensor.numel, tensors)) >= _MIN_STREAMED)
+    )
 
 
 def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:

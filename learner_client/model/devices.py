@@ -135,7 +135,10 @@ def write_small(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
 
 def cut_like(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
     """Returns consecutive views of a vector, in the shapes of some tensors."""
-    parts = vector.split_with_sizes([x.numel() for x in tensors])
+    sizes = list(map(Tensor.numel, tensors))
+    if all(sizes):  # This is twice as fast, but would lose the shape of an empty tensor.
+        return list(torch._utils._unflatten_dense_tensors(vector, tensors))  # type: ignore[no-untyped-call]
+    parts = vector.split_with_sizes(sizes)
     return [part.view_as(x) for part, x in zip(parts, tensors, strict=True)]
 
 

@@ -15,7 +15,7 @@ from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import HostCapture
-from learner_client.model.checks import CHECK_EVERY, check_all_merged
+from learner_client.model.checks import CHECK_EVERY, TENSORS_PER_STEP, check_all_merged
 from learner_client.model.copying import pack
 from learner_client.model.frozen import (
     can_share,
@@ -23,15 +23,13 @@ from learner_client.model.frozen import (
     digest_of_weights,
     shares_frozen,
 )
+from learner_client.model.regions import Region, Regions
 from learner_client.model.replacement import ReplacementCheck
 from learner_client.model.survival import SurvivalCheck
 from learner_client.model.tensors import local_tensor
 from learner_client.model.transfers import Transfers
 from learner_client.model.views import is_source, whole_name
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
-
-Region = tuple[str, tuple[slice, ...]]
-"""The name of a parameter, and an index into this rank's local tensor."""
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
 
@@ -183,6 +181,8 @@ class ModuleParameters:
         )
         self._survival = SurvivalCheck(self.replacement.warn_once) if is_checked else None
         self._num_steps = 0
+        self._merged: set[int] | None = None
+        self._regions: dict[int, tuple[Fragment, Regions]] = {}
         self.transfers = Transfers(merged)
 
     @property
@@ -207,12 +207,12 @@ class ModuleParameters:
 
     def check_step(self, layout: Layout) -> None:
         """See ``KnowsModel``."""
-        if self._num_steps % CHECK_EVERY == 0:
+        if self._merged is None:
             # A pipeline stage has only some of the tensors, and tied ones under another name.
             names = {name for spec in layout.tensors for name in (spec.name, *spec.aliases)}
-            check_all_merged(
-                self.module, {x for k, x in self.named.items() if whole_name(k) in names}
-            )
+            self._merged = {id(x) for k, x in self.named.items() if whole_name(k) in names}
+        if self._num_steps % max(CHECK_EVERY, len(self.named) // TENSORS_PER_STEP) == 0:
+            check_all_merged(self.module, self._merged)
         self._num_steps += 1
         if self._survival is not None:
             self._survival.on_step()
@@ -223,15 +223,25 @@ class ModuleParameters:
         master = self._copies.of(parameter).master
         return local_tensor(parameter) if master is None else master
 
+    def weights_in(self, regions: Regions) -> list[torch.Tensor]:
+        """Returns the `weights` of each region, for use under ``no_grad``."""
+        if not self._copies.may_exist(regions.parameters):
+            return regions.within(regions.parameters)
+        return regions.within([self.weights(name) for name, _ in regions.all])
+
     @contextlib.contextmanager
-    def overwriting(self, fragment: int, regions: Sequence[Region]) -> Iterator[None]:
-        """Propagates the block's writes to `weights` into the parameters and their other copies."""
+    def overwriting(
+        self, fragment: int, regions: Regions | Sequence[Region]
+    ) -> Iterator[list[torch.Tensor]]:
+        """Yields `weights_in`, and propagates the block's writes to all their copies."""
+        if not isinstance(regions, Regions):
+            regions = Regions(regions, self.named)
         self._copies.refresh()
         self._watch(fragment, regions)
         self._with_master[fragment] = set()
-        self.transfers.follow(self.named[name] for name, _ in regions)
+        has_copies = self._copies.may_exist(regions.parameters)
         pending = []
-        for name, index in regions:
+        for name, index in regions.all if has_copies else ():
             master, others = self._copies.of(self.named[name])
             if master is not None:
                 self._with_master[fragment].add(name)
@@ -240,8 +250,8 @@ class ModuleParameters:
                 weights = self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
-        with self.replacement.own_write(self.named[name] for name, _ in regions):
-            yield
+        with self.replacement.own_write(regions.parameters):
+            yield self.weights_in(regions) if has_copies else regions.within(regions.parameters)
             self.transfers.copy([(target, weights) for target, weights, *_ in pending])
             for _, weights, before, others in pending:
                 for other in others:
@@ -274,8 +284,8 @@ class ModuleParameters:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
         staged = self.transfers.take_staged(fragment.index, vector)
-        with self.overwriting(fragment.index, [(x.tensor, _index(x)) for x in fragment.pieces]):
-            self.transfers.write(self._weights_of(fragment), staged)
+        with self.overwriting(fragment.index, self._regions_of(fragment)) as weights:
+            self.transfers.write(weights, staged)
 
     def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
         """See ``Parameters``."""
@@ -296,20 +306,22 @@ class ModuleParameters:
         return (self.weights(name) if is_master else self.named[name]).dtype
 
     def _weights_of(self, fragment: Fragment) -> list[torch.Tensor]:
-        return [self._part_of(piece) for piece in fragment.pieces]
+        return self.weights_in(self._regions_of(fragment))
 
-    def _part_of(self, piece: Piece) -> torch.Tensor:
-        weights = self.weights(piece.tensor)
-        return weights if weights.shape == piece.shape else weights[_index(piece)]
+    def _regions_of(self, fragment: Fragment) -> Regions:
+        known = self._regions.get(fragment.index)
+        if known is None or known[0] is not fragment:
+            regions = [(piece.tensor, _index(piece)) for piece in fragment.pieces]
+            known = self._regions[fragment.index] = fragment, Regions(regions, self.named)
+        return known[1]
 
-    def _watch(self, fragment: int, regions: Sequence[Region]) -> None:
-        held = ((region, self.named[region[0]]) for region in regions)
-        trained = [region for region, x in held if x.requires_grad and is_source(x)]
-        if self._survival is not None and trained:
-            name, index = max(trained, key=lambda region: self.specs[region[0]].num_elements)
-            names = {name for name, _ in regions}
+    def _watch(self, fragment: int, regions: Regions) -> None:
+        held = ((region, self.named[region[0]]) for region in regions.by_size)
+        largest = next((region for region, x in held if x.requires_grad and is_source(x)), None)
+        if self._survival is not None and largest is not None:
+            name, index = largest
             self._survival.before_write(
-                fragment, names, name, lambda: local_tensor(self.named[name])[index]
+                fragment, regions.names, name, lambda: local_tensor(self.named[name])[index]
             )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -155,7 +156,7 @@ class Transfers:
         """Returns the runs by their stream. Those without one are ready to be used."""
         divided: dict[SideStream | None, list[_Run]] = {}
         at = 0
-        for device, found in itertools.groupby(tensors, lambda x: x.device):
+        for device, found in itertools.groupby(tensors, attrgetter("device")):
             run = list(found)
             size = len(vector) if len(run) == len(tensors) else sum(x.numel() for x in run)
             divided.setdefault(self._side_of(device), []).append(_Run(run, vector[at : at + size]))

@@ -92,6 +92,16 @@ class WeightCopies:
                 others.append(shaped)
         return Copies(master, others)
 
+    def may_exist(self, parameters: Sequence[Tensor]) -> bool:
+        """Whether any of these parameters may have a copy. It is far cheaper than `of` for each."""
+        if self._adapter is not None or self._grouped or self._is_master:
+            return True
+        return View in map(type, parameters) or any(
+            "master" in str(key) or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
+            for layer in self._layers
+            for key in set[str]().union(*filter(None, map(_state_of(layer).get, parameters)))
+        )
+
     def align(self, parameter: Tensor, *, is_final: bool) -> None:
         """Sets the copies in the optimizers' state to the weights, which all learners then share.
 

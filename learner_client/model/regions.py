@@ -1,0 +1,49 @@
+"""The parts of a rank's parameters that lie in one fragment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor, nn
+
+from learner_client.model.tensors import local_tensor
+
+Region = tuple[str, tuple[slice, ...]]
+"""The name of a parameter, and an index into this rank's local tensor."""
+
+
+class Regions:
+    """Regions in the order of a vector, with all that a step need not work out again.
+
+    A fragment of a model with experts has hundreds, and making a view of one takes longer than
+    queueing its copy. Whole tensors therefore stand for themselves. No view is kept, because the
+    memory of a parameter may move.
+
+    Attributes:
+        all: the regions.
+        names: their names.
+        parameters: the parameter of each.
+        by_size: the regions, those of the largest parameters first.
+    """
+
+    def __init__(self, regions: Sequence[Region], named: Mapping[str, Tensor]) -> None:
+        self.all = regions
+        self.names = {name for name, _ in regions}
+        self.parameters = [named[name] for name, _ in regions]
+        self.by_size = sorted(regions, key=lambda region: -named[region[0]].numel())
+        self._cuts = [
+            (at, index)
+            for at, (name, index) in enumerate(regions)
+            if not _is_whole(index, local_tensor(named[name]).shape)
+        ]
+
+    def within(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Returns the regions of tensors that are shaped like `parameters`. Use ``no_grad``."""
+        found = [x if type(x) in (nn.Parameter, Tensor) else local_tensor(x) for x in tensors]
+        for at, index in self._cuts:
+            found[at] = found[at][index]
+        return found
+
+
+def _is_whole(index: tuple[slice, ...], shape: Sequence[int]) -> bool:
+    return all(x.indices(size) == (0, size, 1) for x, size in zip(index, shape, strict=False))
