@@ -8,10 +8,10 @@ from types import ModuleType
 
 import pytest
 import torch
-from benchmarks.harness.standin.observations import HAZARD_LOG
 from torch import nn
 
 from benchmarks.harness import standin
+from benchmarks.harness.standin.observations import HAZARD_LOG
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.layout.in_flight import MAX_STAGED, most_on_device, most_pinned
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
