@@ -200,13 +200,16 @@ def kill(fleet: Fleet, pod: str) -> None:
     fleet.kubectl.run("delete", "pod", pod, "--grace-period=1")
 
 
+def num_in_sync(status: Object) -> int:
+    return sum(x["in_sync"] for x in status["replication"]["replicas"])
+
+
 def settled_leader(hub: Fleet, num_standbys: int) -> str:
     """Waits for a leader in the hub that has so many standbys in sync, and returns its pod."""
 
     def look() -> str | None:
         pod, status = wait_for(hub.kubectl.leader, "a leader")
-        in_sync = [x for x in status["replication"]["replicas"] if x["in_sync"]]
-        return pod if len(in_sync) == num_standbys else None
+        return pod if num_in_sync(status) == num_standbys else None
 
     return wait_for(look, f"{num_standbys} standbys in sync")
 
@@ -250,15 +253,21 @@ def test_a_relay_and_a_remote_standby_reach_the_shards(start_cluster, tmp_path, 
     share = share_through(settled_leader(hub, 2), hub, datacenter)
     report(f"the leader received {share:.2%} of the payloads' bytes")
 
-    hub.kubectl.run("scale", "statefulset/synchronizer", "--replicas=0")
-    wait_for(lambda: datacenter.status("synchronizer-2")["role"] == "leading", "the standby leads")
+    def leads_one(fleet: Fleet, pod: str) -> bool:
+        status = fleet.status(pod)
+        return status["role"] == "leading" and num_in_sync(status) == 1
+
+    def keep_in_hub(count: int) -> None:
+        hub.kubectl.run("scale", "statefulset/synchronizer", f"--replicas={count}")
+        wait_for(lambda: len(hub.pods("synchronizer")) == count, f"{count} synchronizers")
+
+    # One at a time, or the second might take over just before it stops, without a successor.
+    keep_in_hub(1)
+    left = ((hub, "synchronizer-0"), (datacenter, "synchronizer-2"))
+    wait_for(lambda: any(leads_one(*x) for x in left), "a leader with a standby")
+    keep_in_hub(0)
     wait_for_rounds(3, hub, datacenter)
-    hub.kubectl.run("scale", "statefulset/synchronizer", "--replicas=1")
-
-    def is_followed() -> bool:
-        replicas = datacenter.status("synchronizer-2")["replication"]["replicas"]
-        return any(x["in_sync"] for x in replicas)
-
-    wait_for(is_followed, "the hub follows the other cluster")
+    keep_in_hub(1)
+    wait_for(lambda: leads_one(datacenter, "synchronizer-2"), "the hub follows the other cluster")
     assert hub.lost_rounds(datacenter) == set()
     assert share <= MOST_THROUGH_LEADER
