@@ -54,7 +54,7 @@ class DiskVolume:
     def __init__(self, path: Path) -> None:
         self._path = path
         make_directory(path)
-        self._lock = WriterLock(path / "lock")
+        self._lock = WriterLock(path / "lock", lambda: any(map(RangeFile.parse, self.names())))
         self._syncing = threading.Lock()
         # An earlier process may have left its log entries unsynced.
         files = filter(None, map(RangeFile.parse, self.names()))

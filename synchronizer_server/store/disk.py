@@ -174,7 +174,7 @@ class DiskStore(RoundStore):
         self._states = weakref.WeakValueDictionary[int, FragmentState]()
         self.originals: Originals = {}
         make_directory(self._paths.directory)
-        self._lock = WriterLock(self._paths.lock)
+        self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
         try:
             self._discard(list(self._paths.temporary()))
         except BaseException:

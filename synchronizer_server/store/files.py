@@ -6,6 +6,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -281,21 +282,39 @@ class WriterLock:
 
     Args:
         path: the lock file; its directory exists.
+        has_rounds: whether the directory still holds rounds, unlike a store that was emptied.
 
     Raises:
         DilocoError: ``STORE_LOCKED`` when another writer holds it, ``STORAGE_FAILED``.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, has_rounds: Callable[[], bool]) -> None:
+        self._has_rounds = has_rounds
+        self._checking = threading.Lock()
         with storage_errors(path):
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        self._descriptor: int | None = descriptor
+            self._directory = path.parent.stat()
+            self._descriptor: int | None = self._open(path, os.O_CREAT)
+
+    def _open(self, path: Path, flags: int) -> int:
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o644)
         try:
-            with storage_errors(path):
-                self._take(path, descriptor)
+            self._take(path, descriptor)
         except BaseException:
-            self.release()
+            os.close(descriptor)
             raise
+        return descriptor
+
+    def _holds(self, path: Path) -> bool:
+        """Whether the file is this lock. One that a cleaner has purged for its age is made anew."""
+        assert self._descriptor is not None, "it was not released"
+        with contextlib.suppress(FileNotFoundError):
+            return os.path.samestat(os.stat(path), os.fstat(self._descriptor))
+        if not (os.path.samestat(path.parent.stat(), self._directory) and self._has_rounds()):
+            return False
+        descriptor = self._open(path, os.O_CREAT | os.O_EXCL)  # Another writer may come first.
+        os.close(self._descriptor)
+        self._descriptor = descriptor
+        return True
 
     @staticmethod
     def _take(path: Path, descriptor: int) -> None:
@@ -323,14 +342,12 @@ class WriterLock:
         Raises:
             DilocoError: ``STORE_REMOVED``; ``STORAGE_FAILED`` where that cannot be told.
         """
-        assert self._descriptor is not None, "it was not released"
-        with storage_errors(path):
+        with self._checking, storage_errors(path):
             try:
-                there = os.path.samestat(os.stat(path), os.fstat(self._descriptor))
                 # `access` is the faster test, and `exists` raises for a failing disk.
-                if there and all(os.access(x, os.F_OK) or x.exists() for x in others):
+                if self._holds(path) and all(os.access(x, os.F_OK) or x.exists() for x in others):
                     return
-            except (FileNotFoundError, NotADirectoryError):
+            except (FileNotFoundError, FileExistsError, NotADirectoryError):
                 pass
         raise DilocoError(
             Reason.STORE_REMOVED,

@@ -342,3 +342,26 @@ def test_store_continues_once_its_directory_is_back(tmp_path: Path) -> None:
     commit(store, round_)
     assert_holds(store, round_)
     store.close()
+
+
+def test_store_whose_old_files_were_purged_with_its_lock_is_repaired(tmp_path: Path) -> None:
+    store = open_disk(tmp_path)
+    record = rounds(store, begin(store), 2)
+    (tmp_path / "run.json").unlink()
+    (tmp_path / "group-000/lock").unlink()
+    assert [damage.repair() for check in store.checks() if (damage := check())] == [True]
+    assert reason_of(lambda: open_disk(tmp_path)) is Reason.STORE_LOCKED
+    round_, _ = following(record)
+    commit(store, round_)
+    assert_holds(store, round_)
+    store.close()
+
+
+def test_purged_lock_stays_with_a_writer_that_took_it_first(tmp_path: Path) -> None:
+    store = open_disk(tmp_path)
+    record = rounds(store, begin(store), 2)
+    (tmp_path / "group-000/lock").unlink()
+    other = open_disk(tmp_path)
+    assert reason_of(lambda: commit(store, following(record)[0])) is Reason.STORE_REMOVED
+    other.close()
+    store.close()
