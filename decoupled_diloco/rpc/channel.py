@@ -229,7 +229,7 @@ def server_options() -> Options:
         *_common_options(
             "bulk", receive_bytes=MAX_MESSAGE_BYTES, send_bytes=MAX_LISTING_MESSAGE_BYTES
         ),
-        ("grpc.http2.min_recv_ping_interval_without_data_ms", _milliseconds(MIN_PING_INTERVAL_S)),
+        ("grpc.http2.min_ping_interval_without_data_ms", _milliseconds(MIN_PING_INTERVAL_S)),
         # Allow unlimited pings: a learner that trains through an outage pings an idle server.
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.so_reuseport", 0),

@@ -5,13 +5,16 @@ from __future__ import annotations
 import ctypes
 import os
 import platform
+import re
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import grpc
 import grpc.aio
 import pytest
+from grpc._cython import cygrpc
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -77,7 +80,7 @@ def test_plaintext_beyond_loopback_requires_insecure(host):
 def test_server_accepts_the_clients_ping_interval():
     client = dict(ch.channel_options("127.0.0.1:1", "control"))
     server = dict(ch.server_options())
-    tolerated = server["grpc.http2.min_recv_ping_interval_without_data_ms"]
+    tolerated = server["grpc.http2.min_ping_interval_without_data_ms"]
     assert tolerated < client["grpc.keepalive_time_ms"]
     assert client["grpc.keepalive_permit_without_calls"] == 1
     assert server["grpc.keepalive_permit_without_calls"] == 1
@@ -355,3 +358,14 @@ def test_grpc_verbosity_defaults_to_errors(given: str | None) -> None:
     command = [sys.executable, "-c", script]
     said = subprocess.run(command, env=environ, capture_output=True, text=True, check=True).stdout
     assert said.strip() == (given or "ERROR")
+
+
+def test_grpc_knows_every_option_that_the_packages_name():
+    """It ignores an unknown one without a message."""
+    root = Path(__file__).parents[2]
+    packages = "decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet"
+    source = b"".join(x.read_bytes() for name in packages for x in (root / name).rglob("*.py"))
+    names = set(re.findall(rb'\(\s*"(grpc\.[a-z0-9_.]+)",', source))
+    library = Path(cygrpc.__file__).read_bytes()
+    assert names
+    assert [name for name in names if name not in library] == []
