@@ -35,6 +35,15 @@ def parent_of(pid: int) -> int | None:
     return int(stat.rpartition(")")[2].split()[1])
 
 
+def file_bytes(pid: int) -> int:
+    """Returns the bytes that a process has read and written so far; 0 if that is unknown."""
+    try:
+        lines = Path(f"/proc/{pid}/io").read_text(encoding="ascii").splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) for line in lines if line.startswith(("rchar", "wchar")))
+
+
 def descendants(root: int) -> dict[int, int]:
     """Returns the parent of every descendant of a process, by pid; parents come first."""
     children: dict[int | None, list[int]] = {}

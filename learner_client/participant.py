@@ -41,7 +41,6 @@ from learner_client.step.watchdog import Watchdog
 from learner_client.sync.carrier import DividedModel
 
 _LOG: Final = logging.getLogger("learner_client")
-_ADOPT_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -364,7 +363,7 @@ class Participant(ABC):
         """Returns a context in which the step timeout does not run, such as for a long upload."""
         return self._watchdog.paused()
 
-    def wait_synced(self, timeout_s: float = _ADOPT_S, *, global_step: int = 0) -> bool:
+    def wait_synced(self, timeout_s: float | None = None, *, global_step: int = 0) -> bool:
         """Waits until the learner is online and up to date, and writes updates into the model.
 
         Call it between steps, for example before an evaluation. Unlike ``adopt_published``, it
@@ -372,7 +371,8 @@ class Participant(ABC):
         while it waits.
 
         Args:
-            timeout_s: seconds to wait. The call never waits under ``async with`` or in local mode.
+            timeout_s: seconds to wait. By default it is 10, and more while missed updates keep
+                arriving. The call never waits under ``async with`` or in local mode.
             global_step: also wait until this global step is reached.
 
         Returns:
@@ -386,7 +386,7 @@ class Participant(ABC):
         self._follow_run()
         return is_synced
 
-    def adopt_published(self, timeout_s: float = _ADOPT_S) -> int:
+    def adopt_published(self, timeout_s: float | None = None) -> int:
         """Overwrites the model with the published parameters, which all learners share.
 
         Call it after the loop, before saving the model, or between steps. It discards local
@@ -394,8 +394,9 @@ class Participant(ABC):
         evaluation weights. If the run is complete, it waits for the final updates and buffers.
 
         Args:
-            timeout_s: seconds to wait for updates in flight. After a timeout, and under ``async
-                with``, the newest parameters received so far are used.
+            timeout_s: seconds to wait for updates in flight. By default it waits as long as they
+                keep arriving. After a timeout, and under ``async with``, it uses the newest
+                parameters received so far, and warns if those are not the final ones.
 
         Returns:
             The global step of the newest update in the model.

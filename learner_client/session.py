@@ -24,6 +24,7 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
+from learner_client.core.progress import Reminder
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.parameters import KnowsModel, Parameters
 from learner_client.model.saved_forms import export_names_of
@@ -51,6 +52,8 @@ from learner_client.transport.leaders import LeaderSearch
 
 _LOG = logging.getLogger("learner_client.learner")
 CLOSE_S: Final = 5.0
+_PATIENCE_S: Final = 10.0
+"""A wait without a timeout ends after a period of this many seconds in which nothing arrived."""
 
 
 class View(NamedTuple):
@@ -264,36 +267,59 @@ class Session:
         for message in self._model.replacement.take_warnings():
             self.exchange.warn(Reason.WEIGHTS_REPLACED, message)
 
-    def wait_synced(self, timeout_s: float, global_step: int) -> bool:
+    def wait_synced(self, timeout_s: float | None, global_step: int) -> bool:
         """See ``Learner.wait_synced``."""
 
         def is_synced(is_caught_up: bool) -> bool:
             if self.exchange.failure is not None:
                 raise self.exchange.failure
-            if self.view.finished:
-                return self.view.global_step >= max(global_step, self.view.progress.last_step)
-            return is_caught_up and self.view.global_step >= global_step
+            is_current = not self._num_not_final() if self.view.finished else is_caught_up
+            return is_current and self.view.global_step >= global_step
 
         return self._catch_up(is_synced, timeout_s)
 
-    def adopt_published(self, timeout_s: float) -> None:
+    def adopt_published(self, timeout_s: float | None) -> None:
         """Writes the published copies and buffers into the model."""
         if isinstance(worker := self._running(), LocalRun):
             worker.publish_all()
-        self._catch_up(
-            lambda _: (
-                not self.view.finished or self.view.global_step >= self.view.progress.last_step
-            ),
-            timeout_s,
-        )
+        elif not self._catch_up(lambda _: not self._num_not_final(), timeout_s):
+            self.warn(
+                Reason.NO_PROGRESS,
+                f"adopt_published() returns without the final update of {self._num_not_final()} of "
+                f"{len(self.exchange.core.versions)} fragments, so this model is not the run's; "
+                "`diloco export` writes that one",
+            )
         self._boundary.write_published()
-        self._buffers.adopt(
-            timeout_s if self._task is None else 0.0, is_finished=self.view.finished
-        )
+        limit_s = _PATIENCE_S if timeout_s is None else timeout_s
+        self._buffers.adopt(limit_s if self._task is None else 0.0, is_finished=self.view.finished)
 
-    def _catch_up(self, until: Callable[[bool], bool], timeout_s: float) -> bool:
-        has_thread = isinstance(self._running(), Worker) and self._task is None
-        return self._boundary.catch_up(until, timeout_s if has_thread else 0.0)
+    def _num_not_final(self) -> int:
+        """Counts the fragments that lack their last update; 0 while the run goes on."""
+        if not self.view.finished:
+            return 0
+        # Updates may overtake each other, so the last round's alone proves nothing.
+        steps = [version.global_step for version in self.exchange.core.versions.values()]
+        last = self.view.progress.last_step
+        return min(last, len(steps)) - sum(step > max(last - len(steps), 0) for step in steps)
+
+    def _catch_up(self, until: Callable[[bool], bool], timeout_s: float | None) -> bool:
+        """Waits as `Boundary.catch_up`, and without a timeout while missed updates arrive."""
+        worker = self._running()
+        if not isinstance(worker, Worker) or self._task is not None:
+            return self._boundary.catch_up(until, 0.0)
+        if timeout_s is not None:
+            return self._boundary.catch_up(until, timeout_s)
+        reminder = Reminder(time.monotonic)
+        while True:
+            num_chunks = worker.num_chunks
+            if self._boundary.catch_up(until, _PATIENCE_S):
+                return True
+            is_behind = self._num_not_final() or not self.exchange.is_caught_up
+            if worker.num_chunks == num_chunks or not is_behind:
+                return False
+            if reminder.is_due():
+                text = "%s: updates are still arriving; the model is at global step %d"
+                _LOG.info(text, self._identity.learner_id, self.view.global_step)
 
     def warn(self, reason: Reason, message: str) -> None:
         """Logs a warning and sends it at once. Any thread may call it."""

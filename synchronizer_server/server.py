@@ -155,6 +155,7 @@ class Server:
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
+            scratch=settings.store,
             uploads=uploads,
             scrub=scrubber.scrub,
             tape=_tape_options(settings),
@@ -338,7 +339,7 @@ class Server:
             await ports.stop()
             if page is not None:
                 await page.stop()
-        await scrubber.scrub()  # Last, because no failover may wait while the whole store is read.
+        await scrubber.scrub_at_stop()  # Last, because no failover may wait for it.
         return EXIT_OK if node.finished else EXIT_TERMINATED
 
     async def _fail_health_on_stop(self, ports: Ports) -> None:

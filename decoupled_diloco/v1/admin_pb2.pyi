@@ -599,6 +599,7 @@ class SnapshotStatus(_message.Message):
     PARTICIPANTS_FIELD_NUMBER: _builtins.int
     LEFT_OUT_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    NUM_FILES_COPIED_FIELD_NUMBER: _builtins.int
     complete: _builtins.str
     """Name of the last complete one; empty before the first."""
     pending: _builtins.str
@@ -607,6 +608,8 @@ class SnapshotStatus(_message.Message):
     """Name of the last snapshot that ended, complete or not; empty before the first."""
     failure: _builtins.str
     """Why it failed; empty if it is complete."""
+    num_files_copied: _builtins.int
+    """Files of the model that have been copied for the snapshot in progress."""
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Learners whose checkpoint is awaited."""
@@ -629,10 +632,11 @@ class SnapshotStatus(_message.Message):
         participants: _abc.Iterable[_builtins.str] | None = ...,
         left_out: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         failure: _builtins.str = ...,
+        num_files_copied: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "complete", b"complete", "failure", b"failure", "last", b"last", "left_out", b"left_out", "participants", b"participants", "pending", b"pending"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "complete", b"complete", "failure", b"failure", "last", b"last", "left_out", b"left_out", "num_files_copied", b"num_files_copied", "participants", b"participants", "pending", b"pending"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,7 @@ class ControlRequest(_message.Message):
     RESTORE_FIELD_NUMBER: _builtins.int
     PLACE_FIELD_NUMBER: _builtins.int
     SUM_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Above 0 if the command has a result, which repeats this number."""
     forget: _builtins.int
@@ -98,6 +99,10 @@ class ControlRequest(_message.Message):
     def sum(self) -> Global___SumRanges:
         """To a relay. The result is the encoding of the sum, which it then sends until it is forgotten."""
 
+    @_builtins.property
+    def keep(self) -> Global___KeepVersions:
+        """Replaces the versions that are kept for readers. The result is empty."""
+
     def __init__(
         self,
         *,
@@ -116,12 +121,13 @@ class ControlRequest(_message.Message):
         restore: Global___SnapshotRange | None = ...,
         place: Global___RelayPlace | None = ...,
         sum: Global___SumRanges | None = ...,
+        keep: Global___KeepVersions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "kind", b"kind", "load", b"load", "number", b"number", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "number", b"number", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check", "find_snapshot", "save", "restore", "place", "sum"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check", "find_snapshot", "save", "restore", "place", "sum", "keep"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -306,6 +312,7 @@ class ShardInfo(_message.Message):
     CAN_DAMP_FIELD_NUMBER: _builtins.int
     HANDLES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     CAN_FREEZE_FIELD_NUMBER: _builtins.int
+    KEEPS_CUTS_FIELD_NUMBER: _builtins.int
     SERVES_RELAYS_FIELD_NUMBER: _builtins.int
     MAX_PARTS_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
@@ -334,6 +341,8 @@ class ShardInfo(_message.Message):
     """True if it knows the commands for snapshots, which release 0.2.0 ignores."""
     can_freeze: _builtins.bool
     """True if it applies PrepareRange.frozen_pieces, which releases before 0.4.0 ignore."""
+    keeps_cuts: _builtins.bool
+    """True if it knows KeepVersions; false before release 0.5.0."""
     serves_relays: _builtins.bool
     """True if it takes the sums of relays and serves their fetches; false before release 0.4.0."""
     max_parts: _builtins.int
@@ -354,12 +363,13 @@ class ShardInfo(_message.Message):
         can_damp: _builtins.bool = ...,
         handles_snapshots: _builtins.bool = ...,
         can_freeze: _builtins.bool = ...,
+        keeps_cuts: _builtins.bool = ...,
         serves_relays: _builtins.bool = ...,
         max_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "keeps_cuts", b"keeps_cuts", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -450,6 +460,30 @@ class LoadVersions(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LoadVersions: _TypeAlias = LoadVersions  # noqa: Y015
+
+@_typing.final
+class KeepVersions(_message.Message):
+    """The published copies that readers of a cut still lack. They are freed when the stream ends."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
+        """The versions, of which a fragment may have several."""
+
+    def __init__(
+        self,
+        *,
+        versions: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepVersions: _TypeAlias = KeepVersions  # noqa: Y015
 
 @_typing.final
 class SnapshotFolder(_message.Message):

@@ -1621,6 +1621,9 @@ class WatchRequest(_message.Message):
     FETCHES_RANGES_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
     FETCHES_PARTS_FIELD_NUMBER: _builtins.int
+    READER_ID_FIELD_NUMBER: _builtins.int
+    ENDS_CUT_FIELD_NUMBER: _builtins.int
+    ASKS_FOR_SEED_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to watch; empty takes whichever run is served."""
     watcher_id: _builtins.str
@@ -1647,6 +1650,14 @@ class WatchRequest(_message.Message):
     """True if the watcher fetches the ranges of updates from the shards that headers name."""
     fetches_parts: _builtins.bool
     """True if the watcher fetches updates in parts. A leader without shards then announces them too."""
+    reader_id: _builtins.int
+    """Random and not 0 to ask only for a Cut. Repeated with the same id, it renews that cut and
+    frees the versions in held. Set it with an empty fetch: a hub that lends no cuts sends nothing.
+    """
+    ends_cut: _builtins.bool
+    """With reader_id: gives the cut back."""
+    asks_for_seed: _builtins.bool
+    """Asks only for SeedProgress, which is not sent once the run has a model. Set an empty fetch too."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Incarnation of a learner; unset for an observer, which never contributes."""
@@ -1693,10 +1704,13 @@ class WatchRequest(_message.Message):
         fetches_ranges: _builtins.bool = ...,
         range: Global___RangeRequest | None = ...,
         fetches_parts: _builtins.bool = ...,
+        reader_id: _builtins.int = ...,
+        ends_cut: _builtins.bool = ...,
+        asks_for_seed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_seed", b"asks_for_seed", "asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "ends_cut", b"ends_cut", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "reader_id", b"reader_id", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1714,6 +1728,7 @@ class RangeRequest(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
+    IS_OF_CUT_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The number of the shard."""
     fragment: _builtins.int
@@ -1724,6 +1739,8 @@ class RangeRequest(_message.Message):
     """
     stop: _builtins.int
     """See start."""
+    is_of_cut: _builtins.bool
+    """True if result belongs to the caller's Cut, so that it is served after later rounds too."""
     @_builtins.property
     def held(self) -> _types_pb2.Version:
         """The version that the watcher holds; unset if it holds none."""
@@ -1741,10 +1758,11 @@ class RangeRequest(_message.Message):
         result: _types_pb2.Version | None = ...,
         start: _builtins.int = ...,
         stop: _builtins.int = ...,
+        is_of_cut: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "result", b"result", "shard", b"shard", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "held", b"held", "is_of_cut", b"is_of_cut", "result", b"result", "shard", b"shard", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1760,6 +1778,8 @@ class WatchResponse(_message.Message):
     CHUNK_FIELD_NUMBER: _builtins.int
     CAUGHT_UP_FIELD_NUMBER: _builtins.int
     STRIPE_OFFER_FIELD_NUMBER: _builtins.int
+    CUT_FIELD_NUMBER: _builtins.int
+    SEED_PROGRESS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> Global___UpdateHeader:
         """Starts an update."""
@@ -1776,6 +1796,14 @@ class WatchResponse(_message.Message):
     def stripe_offer(self) -> Global___StripeOffer:
         """The only response to asks_for_stripes."""
 
+    @_builtins.property
+    def cut(self) -> Global___Cut:
+        """The only response to reader_id."""
+
+    @_builtins.property
+    def seed_progress(self) -> Global___SeedProgress:
+        """The only response to asks_for_seed."""
+
     def __init__(
         self,
         *,
@@ -1783,16 +1811,88 @@ class WatchResponse(_message.Message):
         chunk: _types_pb2.Chunk | None = ...,
         caught_up: Global___CaughtUp | None = ...,
         stripe_offer: Global___StripeOffer | None = ...,
+        cut: Global___Cut | None = ...,
+        seed_progress: Global___SeedProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind", "stripe_offer", b"stripe_offer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "cut", b"cut", "header", b"header", "kind", b"kind", "seed_progress", b"seed_progress", "stripe_offer", b"stripe_offer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "header", b"header", "kind", b"kind", "stripe_offer", b"stripe_offer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "chunk", b"chunk", "cut", b"cut", "header", b"header", "kind", b"kind", "seed_progress", b"seed_progress", "stripe_offer", b"stripe_offer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "caught_up", "stripe_offer"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "caught_up", "stripe_offer", "cut", "seed_progress"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___WatchResponse: _TypeAlias = WatchResponse  # noqa: Y015
+
+@_typing.final
+class Cut(_message.Message):
+    """The published model at one global step, which the hub keeps while a reader fetches its ranges."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
+    NUM_READERS_AHEAD_FIELD_NUMBER: _builtins.int
+    num_readers_ahead: _builtins.int
+    """Without versions: the readers whose cuts take all the room."""
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
+        """The version of every fragment; empty if the reader must wait and ask again."""
+
+    @_builtins.property
+    def clock(self) -> _types_pb2.Clock:
+        """The synchronizer's clock at the cut."""
+
+    @_builtins.property
+    def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each shard; empty without shards."""
+
+    def __init__(
+        self,
+        *,
+        versions: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
+        clock: _types_pb2.Clock | None = ...,
+        shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        num_readers_ahead: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "num_readers_ahead", b"num_readers_ahead", "shard_addresses", b"shard_addresses", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Cut: _TypeAlias = Cut  # noqa: Y015
+
+@_typing.final
+class SeedProgress(_message.Message):
+    """How far the upload of the initial weights is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEARNER_ID_FIELD_NUMBER: _builtins.int
+    NUM_STAGED_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    learner_id: _builtins.str
+    """The learner that uploads them; empty if none does."""
+    num_staged: _builtins.int
+    """Fragments that have arrived whole."""
+    mark: _builtins.float
+    """Changes whenever the upload or its write to the store advances."""
+    def __init__(
+        self,
+        *,
+        learner_id: _builtins.str = ...,
+        num_staged: _builtins.int = ...,
+        mark: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["learner_id", b"learner_id", "mark", b"mark", "num_staged", b"num_staged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SeedProgress: _TypeAlias = SeedProgress  # noqa: Y015
 
 @_typing.final
 class StripeOffer(_message.Message):

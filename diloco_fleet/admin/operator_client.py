@@ -28,6 +28,7 @@ from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.admin.status import REFUSALS, StatusClient, find_leader
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run, read_fleet
 
+PATIENCE_S: Final = 600.0
 _DEADLINE_S: Final = 5.0
 _SHORTEST_DEADLINE_S: Final = 1.0
 _REPORTED_WAIT_S: Final = 1.0
@@ -140,7 +141,7 @@ class OperatorClient:
         return not self._ask(self._stub.DrainLearner, request).already_drained
 
     def roll_back(
-        self, fragment: int, reason: str, *, timeout_s: float, show: Callable[[str], None]
+        self, fragment: int, reason: str, *, timeout_s: float | None, show: Callable[[str], None]
     ) -> admin_pb2.RollBackFragmentResponse:
         """Rolls a fragment back; returns once the result is published.
 
@@ -161,7 +162,7 @@ class OperatorClient:
             self, timeout_s, show, f"waiting for the next round of fragment {fragment}"
         )
         too_late = (
-            f"no round of fragment {fragment} was published within {timeout_s:g} s; "
+            f"no round of fragment {fragment} was published within {waiting.limit_s:g} s; "
             "its next round will still roll it back, see `diloco status`"
         )
         return self._ask_until(self._stub.RollBackFragment, request, waiting, too_late)
@@ -196,7 +197,7 @@ class OperatorClient:
         )
         return self._ask_until(self._stub.Promote, request, waiting, too_late)
 
-    def take_snapshot(self, *, timeout_s: float, show: Callable[[str], None]) -> str:
+    def take_snapshot(self, *, timeout_s: float | None, show: Callable[[str], None]) -> str:
         """Takes a snapshot of the whole fleet; returns its name once it has begun.
 
         Args:
@@ -212,7 +213,7 @@ class OperatorClient:
             self, timeout_s, show, "waiting for the next round to start the snapshot"
         )
         too_late = (
-            f"no round was committed within {timeout_s:g} s; the next round will still "
+            f"no round was committed within {waiting.limit_s:g} s; the next round will still "
             "start the snapshot, see `diloco status`"
         )
         return str(self._ask_until(self._stub.TakeSnapshot, request, waiting, too_late).snapshot_id)
@@ -253,28 +254,38 @@ class CommandWait:
 
     Args:
         client: fetches the status.
-        timeout_s: seconds from now until the command gives up.
+        timeout_s: seconds from now until the command gives up. None waits until the work has not
+            advanced for `PATIENCE_S`.
         show: shows progress messages.
         first: the first message to show.
-        subject: only waits whose subject has this prefix are reported.
+        subject: only waits whose subject has this prefix are reported. Without one, the command
+            waits for a round, and every earlier round is an advance.
     """
 
     def __init__(
         self,
         client: OperatorClient,
-        timeout_s: float,
+        timeout_s: float | None,
         show: Callable[[str], None],
         first: str,
         *,
         subject: str = "",
     ) -> None:
         self._client = client
-        self._give_up_at = time.monotonic() + timeout_s
+        self._is_patient = timeout_s is None
+        self.limit_s = PATIENCE_S if timeout_s is None else timeout_s
+        self._give_up_at = time.monotonic() + self.limit_s
+        self._global_step = 0
         self._show = show
         self._first = first
         self._subject = subject
         self._reported: frozenset[tuple[str, str, str]] = frozenset()
         self._reasons = ""
+
+    def record_advance(self) -> None:
+        """Records that the awaited work has advanced."""
+        if self._is_patient:
+            self._give_up_at = time.monotonic() + self.limit_s
 
     def deadline_s(self) -> float:
         """Returns the deadline for one RPC: the remaining time, clamped to 1 to 5 seconds."""
@@ -297,7 +308,11 @@ class CommandWait:
             self._show(self._first)
             self._first = ""
         with suppress(_NotYetError):
-            self._report_waits(status or self._client.status())
+            status = status or self._client.status()
+            self._report_waits(status)
+            if not self._subject and status.global_step > self._global_step:
+                self._global_step = status.global_step
+                self.record_advance()
         if time.monotonic() >= self._give_up_at:
             why = f" ({self._reasons})" if self._reasons else ""
             raise DilocoError(Reason.UNAVAILABLE, too_late + why)

@@ -14,15 +14,17 @@ from diloco_fleet.admin.operator_client import CommandWait, OperatorClient
 
 _POLL_S: Final = 0.2
 _BEGIN_S: Final = 10.0
-_COMPLETE_S: Final = 3600.0
+_SHOW_S: Final = 15.0
 
 
 def wait_for_snapshot(
-    client: OperatorClient, name: str, timeout_s: float, show: Callable[[str], None]
+    client: OperatorClient, name: str, timeout_s: float | None, show: Callable[[str], None]
 ) -> admin_pb2.SnapshotStatus:
     """Waits until a snapshot completes or fails; returns the latest snapshot's status."""
     first = f"snapshot {name} has begun; waiting until it is complete"
     waiting = CommandWait(client, timeout_s, show, first, subject="snapshot ")
+    num_copied = 0
+    shown_at = time.monotonic()
     while True:
         status = client.status()
         snapshot = status.snapshot
@@ -33,8 +35,15 @@ def wait_for_snapshot(
                 Reason.SNAPSHOT_FAILED,
                 f"snapshot {name} was abandoned: the synchronizer has changed; take another one",
             )
+        # The leader itself leaves out a learner whose checkpoint stands still.
+        if snapshot.awaited or snapshot.num_files_copied > num_copied:
+            waiting.record_advance()
+        if snapshot.num_files_copied > num_copied and time.monotonic() > shown_at + _SHOW_S:
+            show(f"{snapshot.num_files_copied} files of the model are written")
+            shown_at = time.monotonic()
+        num_copied = snapshot.num_files_copied
         waiting.report_progress(
-            f"snapshot {name} did not complete within {timeout_s:g} s; it continues in the "
+            f"snapshot {name} did not complete within {waiting.limit_s:g} s; it continues in the "
             "background, see `diloco status`",
             status,
         )
@@ -86,6 +95,6 @@ class FinalSnapshot:
             with OperatorClient(self._address) as client:
                 if client.status().global_step:
                     name = client.take_snapshot(timeout_s=_BEGIN_S, show=show)
-                    describe_snapshot(name, wait_for_snapshot(client, name, _COMPLETE_S, show))
+                    describe_snapshot(name, wait_for_snapshot(client, name, None, show))
         except DilocoError as error:
             show(f"the final model is in the store, but has no snapshot: {error.message}")

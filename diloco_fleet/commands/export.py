@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -158,7 +161,7 @@ def command(
 
     security = security_of(flags, is_run_dir=False) if is_address(source) else None
     scratch = out if isinstance(out, Path) else Path(tempfile.gettempdir())
-    with open_published(source, security, timeout, scratch) as model:
+    with _showing_progress(), open_published(source, security, timeout, scratch) as model:
         export = write_export(
             model, out, names=names, as_float32=dtype == "float32", max_shard_bytes=max_shard_bytes
         )
@@ -168,3 +171,16 @@ def command(
         else:
             _describe_shipped_model(Path(source), out)
     _report(model, export, out)
+
+
+@contextmanager
+def _showing_progress() -> Iterator[None]:
+    """Prints the log of a long download."""
+    logger = logging.getLogger("learner_client.sync.cut_reader")
+    handler = logging.StreamHandler()
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)

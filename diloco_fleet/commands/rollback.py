@@ -13,11 +13,11 @@ from diloco_fleet.admin.operator_client import fleet_options, open_operator
 @click.argument("fragment", type=IntegerRange(min=0, max=2**32 - 1))
 @click.option("--reason", required=True, help="reason to store in the round record")
 @click.option(
-    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=600.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",
     help="seconds to wait for the fragment's next round",
 )  # fmt: skip
 @fleet_options
-def command(fragment: int, reason: str, timeout_s: float, **fleet: object) -> None:
+def command(fragment: int, reason: str, timeout_s: float | None, **fleet: object) -> None:
     """Undo the last update of one fragment.
 
     Instead of merging, the next round of FRAGMENT publishes the previous content as a new version

@@ -20,11 +20,11 @@ from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, find_run
 @click.argument("what", nargs=-1, metavar="[list [PATH|URL]]")
 @click.option("--wait/--no-wait", default=True, show_default=True, help="wait for completion")
 @click.option(
-    "--timeout", "timeout_s", type=SecondsRange(min=0.0), default=600.0, show_default=True,
+    "--timeout", "timeout_s", type=SecondsRange(min=0.0), show_default="600 without progress",
     help="seconds to wait for the next round, and again for the learner checkpoints",
 )  # fmt: skip
 @fleet_options
-def command(what: tuple[str, ...], wait: bool, timeout_s: float, **fleet: object) -> None:
+def command(what: tuple[str, ...], wait: bool, timeout_s: float | None, **fleet: object) -> None:
     """Take a consistent snapshot of a running fleet, or list a run's snapshots.
 
     The snapshot is taken at the next committed round, and every learner saves a checkpoint without

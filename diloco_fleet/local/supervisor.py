@@ -373,7 +373,8 @@ class Supervisor:
         """Orders the shutdown: learners, evaluator, standbys, leader, then the others."""
         is_trained = self._completed or (self._ended_early and all(x.ended for x in self._learners))
         self._stages = [
-            Stage(lambda: self._learners, learners, exempt),
+            # A script that ignores the stop would read its data for ever.
+            Stage(lambda: self._learners, learners, exempt, awaits_files=False),
             Stage(lambda: self._evaluators, evaluator),
             Task(lambda: not is_trained or bool(self._num_requests) or self._after_training()),
             Stage(self._followers, self._stop_steps()),

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import Final
 
+_REMINDER_S: Final = 15.0
 _TRACKING: ContextVar[ProgressMeter | None] = ContextVar("progress_meter", default=None)
 
 
@@ -30,6 +32,10 @@ class ProgressMeter:
             self._furthest[item] = position
             self.advance()
 
+    def forget_positions(self) -> None:
+        """Lets items count from their start again, as when they are wanted in a later version."""
+        self._furthest.clear()
+
     @contextmanager
     def tracking(self) -> Iterator[None]:
         """Counts this thread's calls of `note_progress`, also those behind a user's callback."""
@@ -44,6 +50,25 @@ def note_progress() -> None:
     """Advances the meter that is tracking this thread, if there is one."""
     if (meter := _TRACKING.get()) is not None:
         meter.advance()
+
+
+class Reminder:
+    """Spaces the log lines that show the progress of a long wait.
+
+    Args:
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._due_at = clock() + _REMINDER_S
+
+    def is_due(self) -> bool:
+        """Whether to log a line now. If so, the next interval begins."""
+        if self._clock() < self._due_at:
+            return False
+        self._due_at = self._clock() + _REMINDER_S
+        return True
 
 
 class Watchdog:

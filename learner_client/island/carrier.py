@@ -8,6 +8,7 @@ arithmetic then, and the synchronizer gets the same values.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import itertools
 import logging
@@ -40,6 +41,7 @@ from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 
+_COUNT_S: Final = 3.0
 _MOST_RETRY_S: Final = 60.0
 """Seconds between the attempts of ranks that cannot reach the leader."""
 
@@ -277,7 +279,11 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched[PublishedHandle] | None:
         fetched = self._held.add(Handle())
-        sizes = await self.transfer("fetch", to_text(header), to_text(request), value=fetched)
+        counting = asyncio.create_task(self._count_chunks(routes))
+        try:
+            sizes = await self.transfer("fetch", to_text(header), to_text(request), value=fetched)
+        finally:
+            await cancel(counting)
         if None in sizes:
             return None
         routes.record_chunk((fragment.index, "parts"), sum(sizes))
@@ -287,6 +293,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             return self._apply(run, fragment, result, held)
 
         return Fetched(sum(sizes), apply)
+
+    async def _count_chunks(self, routes: Routes) -> None:
+        """Counts the other ranks' progress in a long fetch as the learner's, until cancelled."""
+        with contextlib.suppress(DilocoError):  # The fetch fails too.
+            before = 0
+            while True:
+                await asyncio.sleep(_COUNT_S)
+                if (total := sum(await self._calls.transfer("count chunks"))) != before:
+                    routes.record_chunk("other ranks", total)
+                before = total
 
     def apply(
         self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, PublishedHandle] | None

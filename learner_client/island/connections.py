@@ -82,6 +82,7 @@ class Connections:
             "reach": self._reach,
             "upload": self._upload,
             "fetch": self._fetch,
+            "count chunks": self._count_chunks,
             "send window": self._send_window,
             "receive window": self._receive_window,
         }
@@ -116,6 +117,10 @@ class Connections:
             return None
         self._shares[number] = ranges
         return sum(x.num_bytes for x in ranges)
+
+    async def _count_chunks(self) -> int:
+        """Returns the chunks that have arrived, except on rank 0, whose learner counts its own."""
+        return 0 if self._dialed is None else self._dialed[2].num_chunks
 
     async def _send_window(
         self, leader: str, caller: str, described: str, windows: Windows, number: int

@@ -15,6 +15,7 @@ from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.storage.buffer_sets import BufferSet
 from learner_client.core.retry import Backoff
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer
@@ -33,7 +34,7 @@ def download(
     Args:
         address: ``host:port``, one or several; the leader is asked.
         security: how connections are protected.
-        timeout_s: for how long failed attempts are repeated, from the first failure on.
+        timeout_s: for how long failed attempts are repeated, while no further fragment arrives.
         scratch: a folder that holds a large model in place of memory.
 
     Raises:
@@ -51,13 +52,15 @@ def download(
 
 
 async def _download(search: LeaderSearch, timeout_s: float, scratch: Path | None) -> PublishedModel:
-    backoff, give_up = Backoff(), None
+    backoff = Backoff()
+    download = _Download(search, scratch)
+    deadlines: dict[int, float] = {}  # by the number of fragments that had arrived
     try:
         while True:
             try:
-                return await _attempt(search, scratch)
+                return await download.attempt()
             except DilocoError as error:
-                give_up = give_up or time.monotonic() + timeout_s
+                give_up = deadlines.setdefault(download.num_held, time.monotonic() + timeout_s)
                 if not error.entry.retry or time.monotonic() >= give_up:
                     raise
             await asyncio.sleep(min(backoff.failed(random.random()), give_up - time.monotonic()))
@@ -65,28 +68,47 @@ async def _download(search: LeaderSearch, timeout_s: float, scratch: Path | None
         await search.transport.aclose()
 
 
-async def _attempt(search: LeaderSearch, scratch: Path | None) -> PublishedModel:
-    await search.find()
-    request = run_request()
-    request.lists_unshared = True
-    run = unpacked(await search.transport.get_run(request))
-    settings = settings_from_proto(run.settings)
-    if not run.seeded:
-        raise DilocoError(
-            Reason.STARTING,
-            f"run {settings.run_id!r} holds no model yet; wait until the first learner has joined",
+class _Download:
+    """Keeps the fragments that have arrived from one attempt to the next."""
+
+    def __init__(self, search: LeaderSearch, scratch: Path | None) -> None:
+        self._search = search
+        self._scratch = scratch
+        self._observer: Observer | None = None
+        self._buffers: BufferSet | None = None
+
+    @property
+    def num_held(self) -> int:
+        return 0 if self._observer is None else self._observer.num_held
+
+    async def attempt(self) -> PublishedModel:
+        search = self._search
+        await search.find()
+        request = run_request()
+        request.lists_unshared = True
+        run = unpacked(await search.transport.get_run(request))
+        settings = settings_from_proto(run.settings)
+        if not run.seeded:
+            why = "holds no model yet; wait until the first learner has joined"
+            raise DilocoError(Reason.STARTING, f"run {settings.run_id!r} {why}")
+        layout = layout_in(settings, tensors_from(run.tensors))
+        if self._observer is None:
+            # The buffers come first, since the cut is that of the download's beginning.
+            await self._fetch_buffers(settings.run_id)
+            self._observer = Observer(search, layout, settings, name=_NAME, scratch=self._scratch)
+        cut = await self._observer.catch_up()
+        if cut.is_final:
+            await self._fetch_buffers(settings.run_id)
+        return PublishedModel(
+            run_id=settings.run_id,
+            global_step=cut.global_step,
+            layout=layout,
+            vectors=cut.vectors,
+            buffers=self._buffers,
+            unshared=tuple(run.unshared_parameters),
+            export_names=run.export_names_json,
         )
-    layout = layout_in(settings, tensors_from(run.tensors))
-    cut = await Observer(search, layout, settings, name=_NAME, scratch=scratch).catch_up()
-    buffers = None
-    with if_implemented():
-        buffers = await download_buffers(search.transport, settings.run_id)
-    return PublishedModel(
-        run_id=settings.run_id,
-        global_step=cut.global_step,
-        layout=layout,
-        vectors=cut.vectors,
-        buffers=buffers,
-        unshared=tuple(run.unshared_parameters),
-        export_names=run.export_names_json,
-    )
+
+    async def _fetch_buffers(self, run_id: str) -> None:
+        with if_implemented():
+            self._buffers = await download_buffers(self._search.transport, run_id)

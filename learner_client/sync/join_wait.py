@@ -1,17 +1,61 @@
-"""Waits for a join, whose timeout runs only while no parameters or inner state arrive."""
+"""Waits for a join, whose timeout runs only while none of the work that it needs advances."""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
+import logging
 import time
 from typing import Final, TypeVar
 
-from learner_client.core.progress import ProgressMeter, Watchdog
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import UpdateName
+from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
+from learner_client.sync.link import LearnerLink
 
 T = TypeVar("T")
 
 _POLLS_PER_TIMEOUT: Final = 16
+_FOLLOW_S: Final = 2.0
+_LOG = logging.getLogger("learner_client")
+
+
+async def follow(link: LearnerLink) -> None:
+    """Until the learner has joined, logs the progress, and counts that of the run's seed."""
+    exchange = link.exchange
+    name = link.identity.learner_id
+    reminder = Reminder(link.runtime.clock)
+    seed: pb.SeedProgress | None = pb.SeedProgress()
+    while link.runtime.has_time:
+        await link.runtime.sleep(_FOLLOW_S)
+        if exchange.synced.done():
+            return
+        if exchange.layout is None:
+            continue
+        if (before := seed) is not None:
+            with contextlib.suppress(DilocoError):  # The learner's own streams report that.
+                seed = await _ask_for_seed(link)
+            if seed is not None and seed.learner_id and seed.mark != before.mark:
+                exchange.join_progress.advance()
+        if not reminder.is_due():
+            continue
+        if seed is None:
+            _LOG.info("%s: still joining; %d chunks have arrived", name, link.routes.num_chunks)
+        elif seed.learner_id:
+            text = "%s: %s has uploaded %d of %d fragments of the initial weights"
+            _LOG.info(text, name, seed.learner_id, seed.num_staged, exchange.layout.num_fragments)
+
+
+async def _ask_for_seed(link: LearnerLink) -> pb.SeedProgress | None:
+    """Returns None if the run has its model, or if the leader is older than release 0.5.0."""
+    request = pb.WatchRequest(
+        watcher_id=link.identity.learner_id, fetch=UpdateName(), asks_for_seed=True
+    )
+    async with contextlib.aclosing(link.transport.watch(request)) as responses:
+        response = await anext(responses, pb.WatchResponse())
+    return response.seed_progress if response.HasField("seed_progress") else None
 
 
 def wait_for(

@@ -6,9 +6,12 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
+
+import torch
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
@@ -23,8 +26,11 @@ from decoupled_diloco.values.versions import Version
 from learner_client.core.retry import Backoff, is_fatal
 from learner_client.model.vector_file import Vector, file_for_model, values_of
 from learner_client.sync import striped_watch
+from learner_client.sync.cut_reader import CutReader
 from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager, apply_update
 from learner_client.transport.leaders import LeaderSearch
+
+T = TypeVar("T")
 
 _LOG = logging.getLogger(__name__)
 
@@ -75,6 +81,18 @@ class Observer:
         self._file = file_for_model(layout.num_parameters, scratch)
         self._backoff = Backoff()
         self._away = False
+        self._request = synchronizer_pb2.WatchRequest(
+            run_id=settings.run_id,
+            watcher_id=name,
+            layout_fingerprint=layout.fingerprint,
+            checks_xxh3=True,
+        )
+        self._reader = CutReader(search, layout, self._request, self._held, self._store)
+
+    @property
+    def num_held(self) -> int:
+        """The number of fragments of which it has a copy."""
+        return len(self._held)
 
     async def follow(self) -> AsyncGenerator[Published, None]:
         """Yields the published copy each time the observer has caught up with all commits.
@@ -101,7 +119,7 @@ class Observer:
             await asyncio.sleep(self._search.pause_s(pause_s))
 
     async def catch_up(self) -> Published:
-        """Catches up with all commits and returns the published copy.
+        """Returns the published copy as it is now, however long that takes to arrive.
 
         It retries only after the loss of an extra connection.
 
@@ -136,17 +154,16 @@ class Observer:
             self._away = True
 
     async def _watch(self) -> AsyncGenerator[Published, None]:
+        """Yields one cut, if the hub lends one, and then follows the stream of updates."""
+        if (cut := await self._while_leading(self._reader.read())) is not None:
+            yield self._published(cut)
         stager = UpdateStager(self._layout)
-        request = synchronizer_pb2.WatchRequest(
-            run_id=self._settings.run_id,
-            watcher_id=self._name,
-            held=held_to({p: version for p, (version, _) in self._held.items()}),
-            layout_fingerprint=self._layout.fingerprint,
-            checks_xxh3=True,
-        )
+        held = held_to({p: version for p, (version, _) in self._held.items()})
+        request = synchronizer_pb2.WatchRequest(held=held)
+        request.MergeFrom(self._request)
         call = striped_watch.watch(self._search.transport, request, stager.largest_bytes)
         async with contextlib.aclosing(call) as responses:
-            while (response := await self._next(responses)) is not None:
+            while (response := await self._while_leading(anext(responses, None))) is not None:
                 kind = response.WhichOneof("kind")
                 if kind == "header":
                     stager.header(response.header)
@@ -157,24 +174,27 @@ class Observer:
                         vector = await asyncio.to_thread(self._apply, staged)
                         self._held[staged.fragment] = (staged.result, vector)
                 elif kind == "caught_up" and len(self._held) == self._layout.num_fragments:
-                    yield self._published(response.caught_up.clock)
+                    clock = response.caught_up.clock
+                    if clock != cut:
+                        yield self._published(clock)
 
     def _apply(self, update: StagedUpdate) -> Vector:
         """Returns the fragment's new copy. It runs in a thread."""
         held = None if update.base is None else self._held.get(update.fragment)
         vector = apply_update(update, None if held is None else (held[0], values_of(held[1])))
+        return self._store(vector)
+
+    def _store(self, vector: torch.Tensor) -> Vector:
         return vector if self._file is None else self._file.add(vector.numpy())
 
-    async def _next(
-        self, responses: AsyncGenerator[synchronizer_pb2.WatchResponse, None]
-    ) -> synchronizer_pb2.WatchResponse | None:
-        """Returns the next message, or None at the end of the stream.
+    async def _while_leading(self, read: Awaitable[T]) -> T:
+        """Returns the result of a read from the leader.
 
         Raises:
             DilocoError: NOT_LEADING if the stream stalled and another synchronizer is the leader.
         """
         loop = asyncio.get_running_loop()
-        reading = loop.create_task(anext(responses, None))
+        reading = asyncio.ensure_future(read)
         looking = loop.create_task(
             self._search.keep_watch(
                 self._settings.lease_timeout_s, lambda: (True, self._num_chunks)

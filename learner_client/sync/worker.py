@@ -28,6 +28,7 @@ from learner_client.core.learner_core import PullRequest
 from learner_client.core.retry import REJOIN, Backoff, is_fatal
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
+from learner_client.sync import join_wait
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import AnyCarrier, caller_of
@@ -87,6 +88,7 @@ class Worker:
         self._wake = asyncio.Event()
         self._stop = asyncio.Event()
         self._captured = asyncio.Event()
+        self._routes: Routes | None = None
         self._stop_reason = ""
         self._notices: deque[synchronizer_pb2.ReportRequest] = deque(maxlen=_MAX_NOTICES)
         self._seeded: Incarnation | None = None
@@ -95,6 +97,11 @@ class Worker:
         self._session_failure: asyncio.Future[None] | None = None
 
     # -- from the training thread ----------------------------------------------------------
+
+    @property
+    def num_chunks(self) -> int:
+        """A count that rises whenever a part of an update arrives, at any rank."""
+        return 0 if self._routes is None else self._routes.num_chunks
 
     def start_thread(self) -> None:
         """Starts the background thread."""
@@ -161,6 +168,7 @@ class Worker:
             ),
             runtime=self._runtime,
         )
+        self._routes = link.routes
         work = self._loop.create_task(self._serve(link))
         stop = self._loop.create_task(self._stop.wait())
         parts = self._loop.create_task(
@@ -169,11 +177,12 @@ class Worker:
             )
         )
         buffers = self._loop.create_task(self._buffers.run(link))
+        joining = self._loop.create_task(join_wait.follow(link))
         try:
             await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
             await self._buffers.flush(link)
         finally:
-            await cancel(work, stop, parts, buffers)
+            await cancel(work, stop, parts, buffers, joining)
             await self._leave(link)
             await link.routes.aclose()
             await link.transport.aclose()

@@ -14,13 +14,18 @@ from decoupled_diloco.rpc.wire import malformed, version_from, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import SLAB
+from synchronizer_server.fragments.kept import KeptCopies
 from synchronizer_server.fragments.updates import Update, UpdateHistory
 from synchronizer_server.rpc.stripes import WatchStripes
 from synchronizer_server.runner import Runner
 
 
 async def updates_for(
-    history: UpdateHistory, wanted: pb.RangeRequest, own: Range, runner: Runner
+    history: UpdateHistory,
+    wanted: pb.RangeRequest,
+    own: Range,
+    runner: Runner,
+    kept: KeptCopies | None = None,
 ) -> list[Update]:
     """Returns the deltas that lead a watcher to the version it wants, or else the whole values.
 
@@ -29,6 +34,7 @@ async def updates_for(
         wanted: the request.
         own: the elements of the fragment that this process holds.
         runner: cuts and hashes the payloads.
+        kept: earlier versions for the readers of cuts.
 
     Raises:
         DilocoError: STALE_BASE if only a later version is here, UNAVAILABLE if an earlier one,
@@ -37,6 +43,8 @@ async def updates_for(
     fragment = wanted.fragment
     result = version_from(wanted.result)
     check_span(wanted, own)
+    if kept is not None and (whole := kept.update_for(wanted)) is not None:
+        return await cut_to(wanted, own, [whole], runner)
     held = version_from(wanted.held) if wanted.HasField("held") else None
     plan = history.plan(fragment, held) or [history.full(fragment)]
     results = [update.result for update in plan]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from decoupled_diloco.codecs import MAX_PARTS
 from decoupled_diloco.rpc.claims import Claim
@@ -41,6 +42,7 @@ class Dependencies:
         replicas: the standbys and the commit barrier; None without peers.
         shards: the processes that hold the fragments; None if this one does.
         max_parts: the most parts in which this process takes one push.
+        scratch: the folder of the copies that are kept for readers; None keeps them in memory.
         uploads: sends snapshots to object storage; None if they stay on disk.
         scrub: checks and repairs the store; None if it cannot be damaged.
         on_claim: receives a leadership claim and returns whether it is signed; None without peers.
@@ -63,6 +65,7 @@ class Dependencies:
     replicas: Replicas | None = None
     shards: Shards | None = None
     max_parts: int = MAX_PARTS
+    scratch: Path | None = None
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
     on_claim: Callable[[Claim], bool] | None = None

@@ -26,6 +26,7 @@ from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
+from synchronizer_server.leader.cuts import Cuts
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health.monitor import HealthMonitor
@@ -85,6 +86,7 @@ class Engine:
                 deps, deps.shards, codecs, self.handle, self.spawn, stripes=self.striped_pushes
             )
         )
+        self.cuts = Cuts(deps, self.fragments, self.totals, self.spawn)
         self.sites = Sites(deps, self.fragments)
         self._site_monitor = SiteMonitor(deps, self.sites)
         self.rounds = RoundWork(

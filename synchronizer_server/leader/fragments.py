@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Sequence
 from typing import Protocol
 
 from decoupled_diloco.layout import Layout
@@ -12,6 +12,7 @@ from decoupled_diloco.values.versions import DigestKind, Version
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.arrivals import Arrivals
+from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.updates import Update
@@ -56,6 +57,10 @@ class Fragments(Protocol):
     @property
     def serves_relays(self) -> bool:
         """Whether relays may send their sums and fetch updates."""
+
+    @property
+    def keeps_cuts(self) -> bool:
+        """Whether `keep_only` may be called."""
 
     @property
     def max_parts(self) -> int:
@@ -185,11 +190,17 @@ class Fragments(Protocol):
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Answers the fetch of a range or a part that came to the leader. Raises DilocoError."""
 
+    async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
+        """Keeps versions for the readers of cuts; see `KeptCopies`. Raises DilocoError."""
+
     def update_bytes(self, newest: Update) -> int:
         """Returns the size of a fragment's newest update."""
 
-    def pin(self, cut: Cut) -> asyncio.Future[None]:
-        """Starts to put a cut into its snapshot. The future may fail with a DilocoError."""
+    def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
+        """Starts to put a cut into its snapshot. The future may fail with a DilocoError.
+
+        ``on_copied`` is called after each file that a shard has written.
+        """
 
     def unpin(self) -> None:
         """Stops the work on a snapshot that has failed."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from functools import partial
 from typing import Final, NoReturn
 
@@ -20,6 +20,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
 from synchronizer_server.fragments.arrivals import Arrivals
+from synchronizer_server.fragments.kept import FragmentVersion, KeptCopies
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import shift_to, update_from
@@ -46,6 +47,7 @@ class LocalFragments:
     can_damp: Final = True
     can_freeze: Final = True
     serves_relays: Final = True
+    keeps_cuts: Final = True
     is_serving: Final = True
 
     def __init__(self, deps: Dependencies, spawn: Spawn, stripes: StripedPushes) -> None:
@@ -54,6 +56,7 @@ class LocalFragments:
         self._committer = deps.committer
         self._updates = deps.committer.updates
         self._targets: dict[int, dict[Version, Floats]] = {}
+        self.kept = KeptCopies(self._updates, deps.scratch, deps.committer.snapshot_runner)
         self.must_step_down = asyncio.Event()
         self.num_sums_lost = 0
         self.max_parts = deps.max_parts
@@ -76,7 +79,8 @@ class LocalFragments:
         """Does nothing, because the committer's merger knows the layout."""
 
     def close(self) -> None:
-        """Frees the versions that were read for rollbacks."""
+        """Frees the versions that were read for rollbacks or kept for readers."""
+        self.kept.keep_only(())
         self._targets.clear()
 
     # -- pushes -----------------------------------------------------------------------------------
@@ -255,15 +259,19 @@ class LocalFragments:
         if wanted.fragment >= self._updates.num_fragments:
             raise DilocoError(Reason.UNKNOWN_FRAGMENT, f"there is no fragment {wanted.fragment}")
         whole = Range(0, 0, self._committer.merger.num_elements(wanted.fragment))
-        for update in await fetches.updates_for(self._updates, wanted, whole, runner):
+        for update in await fetches.updates_for(self._updates, wanted, whole, runner, self.kept):
             async for message in fetches.messages_of(update, request, stripes):
                 yield message
+
+    async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
+        """See `Fragments`."""
+        self.kept.keep_only(versions)
 
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""
         return len(newest.payload)
 
-    def pin(self, cut: Cut) -> asyncio.Future[None]:
+    def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Future[None]:
         """See `Fragments`."""
         return self._committer.snapshot_runner.submit(partial(self._committer.store.pin, cut))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from functools import partial
 from typing import Final, NoReturn
 
@@ -35,6 +35,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
+from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.pending_pushes import PendingPush
 from synchronizer_server.fragments.rebasing import update_from
@@ -112,6 +113,11 @@ class ShardedFragments:
     def serves_relays(self) -> bool:
         """See `Fragments`."""
         return all(view.support.serves_relays for view in self._shards.views)
+
+    @property
+    def keeps_cuts(self) -> bool:
+        """See `Fragments`."""
+        return all(view.support.keeps_cuts for view in self._shards.views)
 
     @property
     def max_parts(self) -> int:
@@ -404,13 +410,19 @@ class ShardedFragments:
         link = self.ranges.link_to(request.range.shard)
         return stripes.spread(WatchResponse, relay_fetch(link, passed_on))
 
+    async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
+        """See `Fragments`."""
+        if self.keeps_cuts:  # A shard may have returned with an earlier release.
+            await self.connected().keep_only(versions)
+
     def update_bytes(self, newest: Update) -> int:
         """See `Fragments`."""
         return self._update_bytes[newest.fragment]
 
-    def pin(self, cut: Cut) -> asyncio.Task[None]:
+    def pin(self, cut: Cut, on_copied: Callable[[], None]) -> asyncio.Task[None]:
         """See `Fragments`. The shards keep the versions until they have written them."""
-        self._pinned, self._saving = cut.record.versions, asyncio.create_task(self._save(cut))
+        self._pinned = cut.record.versions
+        self._saving = asyncio.create_task(self._save(cut, on_copied))
         return self._saving
 
     def unpin(self) -> None:
@@ -418,7 +430,7 @@ class ShardedFragments:
         if self._saving is not None:
             self._saving.cancel()
 
-    async def _save(self, cut: Cut) -> None:
+    async def _save(self, cut: Cut, on_copied: Callable[[], None]) -> None:
         committer, uploads, record = self._deps.committer, self._deps.uploads, cut.record
         name, runner = SnapshotName(record.term, record.global_step), committer.snapshot_runner
         try:
@@ -430,7 +442,8 @@ class ShardedFragments:
                 await uploads.claim(name, record.run_id)
                 runner = uploads.runner
             snapshot = SnapshotRanges(folder / str(name), cut.num_shards)
-            await SnapshotTransfer(self.connected(), snapshot, record.versions, runner).save()
+            group = self.connected()
+            await SnapshotTransfer(group, snapshot, record.versions, runner, on_copied).save()
         finally:
             if self._pinned is record.versions:
                 self._pinned = ()

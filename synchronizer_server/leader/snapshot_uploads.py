@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,11 +35,15 @@ class SnapshotUploads:
         """See `RemoteSnapshots.claim`."""
         await self.runner.submit(lambda: self.remote.claim(name, run_id, self.staging))
 
-    async def upload(self, manifest: Manifest, keep: int) -> None:
+    async def upload(
+        self, manifest: Manifest, keep: int, on_copied: Callable[[], None] = lambda: None
+    ) -> None:
         """Uploads a pinned snapshot. Cancelling it, as the end of a term does, stops the upload."""
         stop = threading.Event()
         try:
-            await self.runner.submit(lambda: self.remote.upload(manifest, self.staging, keep, stop))
+            await self.runner.submit(
+                lambda: self.remote.upload(manifest, self.staging, keep, stop, on_copied)
+            )
         finally:
             stop.set()
 

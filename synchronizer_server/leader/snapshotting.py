@@ -62,6 +62,7 @@ class SnapshotCoordinator:
         self._send_all = send_all
         self._spawn = spawn
         self._requests: OrderedDict[str, asyncio.Future[SnapshotName]] = OrderedDict()
+        self._num_copied = 0
         self._pinned: asyncio.Future[None] | None = None
         self._versions: tuple[str, ...] = ()
         self._awaited: dict[str, Incarnation] = {}
@@ -158,6 +159,7 @@ class SnapshotCoordinator:
             participants=last.participants if last is not None else (),
             left_out=last.left_out if last is not None else {},
             failure=last.failure if last is not None else "",
+            num_files_copied=self._num_copied if pending is not None else 0,
         )
 
     # -- effects -----------------------------------------------------------------------------------
@@ -184,7 +186,8 @@ class SnapshotCoordinator:
         cut = committer.cut
         assert cut is not None, "a round has been published"
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
-        self._pinned = self._fragments.pin(cut)
+        self._num_copied = 0
+        self._pinned = self._fragments.pin(cut, self._count_copy)
         self._spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
         for future in self._requests.values():
@@ -192,6 +195,9 @@ class SnapshotCoordinator:
                 future.set_result(name)
         logger.info("snapshot %s begins with %s", name, ", ".join(effect.awaited) or "no learners")
         self._deps.journal.write("snapshot_begun", snapshot=str(name), awaited=list(effect.awaited))
+
+    def _count_copy(self) -> None:
+        self._num_copied += 1
 
     async def _watch_pin(self, global_step: int, pinned: asyncio.Future[None]) -> None:
         try:
@@ -234,7 +240,7 @@ class SnapshotCoordinator:
                     lambda: committer.store.keep_snapshot(manifest, keep)
                 )
             else:
-                await self._deps.uploads.upload(manifest, keep)
+                await self._deps.uploads.upload(manifest, keep, self._count_copy)
                 await self._drop(manifest.name)
         except DilocoError as error:
             await self._fail(effect.global_step, error)

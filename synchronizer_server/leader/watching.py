@@ -17,6 +17,7 @@ from synchronizer_server.fragments.updates import FULL_CODEC, Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_sender
 from synchronizer_server.leader.yielding import Yielder
+from synchronizer_server.replication.progress import SLOWEST_DISK_BYTES_PER_S
 from synchronizer_server.rpc.compatibility import WatcherSupport
 from synchronizer_server.rpc.convert import check_id
 from synchronizer_server.rpc.limits import MAX_OBSERVERS, MAX_PER_PEER, MAX_STRIPES
@@ -38,6 +39,13 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     _check(engine, request)
     if request.asks_for_stripes:
         yield pb.WatchResponse(stripe_offer=OFFER)
+        return
+    is_seeded = engine.core.state.seeded
+    if request.asks_for_seed and not is_seeded:
+        yield pb.WatchResponse(seed_progress=_seed_progress(engine))
+        return
+    if request.reader_id and is_seeded and engine.fragments.keeps_cuts and not engine.closed:
+        yield pb.WatchResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
         return
     if request.stripe or request.HasField("range"):
         serve = _serve_stripe if request.stripe else _serve_range
@@ -61,6 +69,20 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
         with engine.striped_watches.sending(learner_id, request) as stripes:
             async for message in _serve(engine, request, learner_id, stripes):
                 yield message
+
+
+def _seed_progress(engine: Engine) -> pb.SeedProgress:
+    state = engine.core.state
+    if state.seeder is None or engine.layout is None:
+        return pb.SeedProgress()
+    mark = state.seed_progress_at
+    if state.seed_persisting and engine.timings.store_failure is None:
+        # The write cannot be observed, so it counts as progress for a bounded time.
+        longest_s = 4 * engine.layout.num_parameters / SLOWEST_DISK_BYTES_PER_S
+        mark = min(engine.deps.clock(), mark + longest_s)
+    return pb.SeedProgress(
+        learner_id=state.seeder[0], num_staged=len(state.seeded_fragments), mark=mark
+    )
 
 
 async def _serve_stripe(

@@ -69,6 +69,7 @@ class Resources:
         refusals: counts refused calls.
         shards: the processes that hold the fragments; None if this one does.
         max_parts: the most parts in which this process takes one push.
+        scratch: the folder of the copies that are kept for readers; None keeps them in memory.
         uploads: sends snapshots to object storage; None if they stay on disk.
         scrub: checks the store's files and repairs them from memory; None if it has no files.
         tape: how the tape is recorded; None for no tape.
@@ -95,6 +96,7 @@ class Resources:
     refusals: Refusals = field(default_factory=Refusals)
     shards: Shards | None = None
     max_parts: int = MAX_PARTS
+    scratch: Path | None = None
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
     tape: TapeOptions | None = None
@@ -165,6 +167,7 @@ async def assemble(
         replicas=replicas,
         shards=resources.shards,
         max_parts=resources.max_parts,
+        scratch=resources.scratch,
         uploads=resources.uploads,
         scrub=resources.scrub,
     )

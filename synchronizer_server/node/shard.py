@@ -73,6 +73,7 @@ class ShardProcess:
                     snapshots=snapshots,
                     background=background.submit,
                     checks=checks,
+                    scratch=settings.store,
                 ),
                 dial=partial(open_channel, purpose="shard-copy", security=security),
                 dial_extras=partial(ExtraConnections.to, security=security),
@@ -107,7 +108,7 @@ class ShardProcess:
                     await self.shard.session.aclose()
                 await self._ports.stop()
                 await cancel(scrubbing)
-                await self.shard.scrubber.scrub()
+                await self.shard.scrubber.scrub_at_stop()
 
 
 async def run_idle(settings: ServerSettings) -> None:

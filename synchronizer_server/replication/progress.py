@@ -10,7 +10,7 @@ from typing import Final
 from decoupled_diloco.codecs import CHUNK_BYTES
 
 _REPORTS_PER_TIMEOUT: Final = 4
-_SLOWEST_DISK_BYTES_PER_S: Final = 10e6
+SLOWEST_DISK_BYTES_PER_S: Final = 10e6
 """Applying and persisting cannot be observed, so they count as progress for a bounded time."""
 
 
@@ -25,7 +25,7 @@ class ProgressReporter:
     def received(self, num_bytes: int) -> None:
         """Counts a chunk."""
         self._num_bytes += num_bytes
-        self._credit_s += num_bytes / _SLOWEST_DISK_BYTES_PER_S
+        self._credit_s += num_bytes / SLOWEST_DISK_BYTES_PER_S
 
     def completed(self) -> None:
         """Notes that a record has arrived whole."""
@@ -41,7 +41,7 @@ class ProgressReporter:
         """Stops counting the oldest record. Later ones may have arrived while it was persisted."""
         self._num_bytes -= self._record_bytes.popleft()
         self._reported_bytes = 0
-        self._credit_s = self._num_bytes / _SLOWEST_DISK_BYTES_PER_S
+        self._credit_s = self._num_bytes / SLOWEST_DISK_BYTES_PER_S
 
     async def run(self, report: Callable[[int], Awaitable[None]], timeout_s: float) -> None:
         """Reports the count several times per timeout while there is progress, until cancelled."""

@@ -83,9 +83,9 @@ def is_for_stripes(message: object) -> bool:
     return isinstance(message, pb.WatchRequest) and bool(message.stripe or message.asks_for_stripes)
 
 
-def _is_of_a_rank(message: pb.WatchRequest) -> bool:
-    """Every rank of an island fetches a part of each update, and tests its route meanwhile."""
-    return bool(message.range.stop) or is_for_stripes(message)
+def _is_frequent(message: pb.WatchRequest) -> bool:
+    """Every rank fetches a part of each update and tests its route. A reader fetches all ranges."""
+    return bool(message.range.stop or message.range.is_of_cut) or is_for_stripes(message)
 
 
 def _site(message: pb.RelayRequest) -> str | None:
@@ -121,7 +121,7 @@ RULES: Final[dict[str, Rule]] = {
         learner_id_of=_watcher,
         stripe_roles=_SYNCHRONIZERS,
         weight=HEAVY,
-        is_light=_is_of_a_rank,
+        is_light=_is_frequent,
         max_bytes=4 * MAX_BYTES,  # with a digest for every fragment
     ),
     _SYNCHRONIZER + "Recover": Rule(roles=_LEARNERS, learner_id_of=_hello, is_bulk=True),

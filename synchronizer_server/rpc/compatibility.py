@@ -85,12 +85,14 @@ class ShardSupport:
         can_freeze: whether it leaves frozen pieces as they are; new in release 0.4.0.
         handles_snapshots: whether it writes and reads its ranges of a snapshot itself.
         serves_relays: whether it takes their sums and serves their fetches; new in release 0.4.0.
+        keeps_cuts: whether it keeps replaced versions for readers; new in release 0.5.0.
     """
 
     can_damp: bool = False
     can_freeze: bool = False
     handles_snapshots: bool = False
     serves_relays: bool = False
+    keeps_cuts: bool = False
 
     @classmethod
     def of(cls, info: shard_pb2.ShardInfo) -> Self:
@@ -100,6 +102,7 @@ class ShardSupport:
             can_freeze=info.can_freeze,
             handles_snapshots=info.handles_snapshots,
             serves_relays=info.serves_relays,
+            keeps_cuts=info.keeps_cuts,
         )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +35,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.core.events import PushKey
+from synchronizer_server.fragments.kept import FragmentVersion
 from synchronizer_server.rpc.compatibility import ShardSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
@@ -473,6 +474,14 @@ class Group:
         order = types_pb2.FragmentVersion(fragment=fragment, version=version_to(version))
         links = (self.links[x.shard] for x in self.ranges(fragment))
         await self._results({x.view.number: x.ask(pb.ControlRequest(check=order)) for x in links})
+
+    async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
+        """Has every shard keep its ranges of these versions for readers, and free all others."""
+        named = [types_pb2.FragmentVersion(fragment=p, version=version_to(x)) for p, x in versions]
+        order = pb.KeepVersions(versions=named)
+        await self._results(
+            {x.view.number: x.ask(pb.ControlRequest(keep=order)) for x in self.links}
+        )
 
     # -- whole states -----------------------------------------------------------------------------
 

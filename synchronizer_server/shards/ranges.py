@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -22,6 +23,7 @@ from decoupled_diloco.storage.range_files import Position, RangeFile, Rebuilt, e
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.fetches import updates_for
+from synchronizer_server.fragments.kept import KeptCopies
 from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.fragments.rebasing import shift_to
 from synchronizer_server.fragments.updates import Update, UpdateHistory
@@ -51,7 +53,8 @@ class Workers:
         reads: prepares files for other processes, which must not delay a round.
         snapshots: writes and reads snapshots, which may wait for the network.
         background: writes checkpoints and removes files.
-        checks: looks for damage, which may take long; by default ``reads``.
+        checks: runs work on whole states, which may take long; by default ``reads``.
+        scratch: the folder of the copies that are kept for readers; None keeps them in memory.
     """
 
     tensors: Runner
@@ -60,6 +63,12 @@ class Workers:
     snapshots: Runner
     background: Background
     checks: Runner | None = None
+    scratch: Path | None = None
+
+    @property
+    def long_reads(self) -> Runner:
+        """Runs work that no learner's fetch should wait behind."""
+        return self.checks or self.reads
 
 
 class Ranges:
@@ -77,6 +86,7 @@ class Ranges:
 
     Attributes:
         prepared: by fragment, a next version that is logged but not committed.
+        kept: earlier versions for the readers of cuts.
     """
 
     def __init__(
@@ -95,6 +105,7 @@ class Ranges:
         self._is_checkpointing = False
         self._writing = threading.Lock()  # A repair may write the checkpoint that is in flight.
         self._history = UpdateHistory(num_retained)
+        self.kept = KeptCopies(self._history, workers.scratch, workers.long_reads)
         nothing = ShardedState.of(_NOT_LOADED, share.num_shards)
         self._history.start([_NOT_LOADED] * layout.num_fragments, [nothing] * layout.num_fragments)
 
@@ -349,7 +360,7 @@ class Ranges:
     async def updates(self, wanted: RangeRequest) -> list[Update]:
         """Returns what a watcher asks for. Raises as `updates_for`, or UNKNOWN_FRAGMENT."""
         own = self._range_of(wanted.fragment)
-        return await updates_for(self._history, wanted, own, self._workers.reads)
+        return await updates_for(self._history, wanted, own, self._workers.reads, self.kept)
 
     async def files(
         self, fragment: int, version: Version, held: Version | None
@@ -369,6 +380,7 @@ class Ranges:
             yield await reads.submit(partial(self._entry, file, self._prepared_at(target)))
         if entries:
             return
+        reads = self._workers.long_reads
         if self.version(fragment) == version:
             state = self.state(fragment)
         elif (merged := self._prepared_at(target)) is not None:

@@ -102,7 +102,7 @@ class Shard:
         self.damage = ""
         self.scrubber = Scrubber(
             self._checks,
-            reader=workers.checks or workers.reads,
+            reader=workers.long_reads,
             writer=workers.store,
             report=partial(setattr, self, "damage"),
         )
@@ -117,6 +117,7 @@ class Shard:
         info = self._measure()
         info.MergeFrom(self.totals)
         info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
+        info.keeps_cuts = True
         return info
 
     @property
@@ -260,6 +261,8 @@ class Session(Obeying):
         if self.rounds is not None:
             self.rounds.inbox.close()
             self.rounds = None
+            if self._shard.ranges is not None:
+                self._shard.ranges.kept.keep_only(())
         self._described_or_ended.set()
 
     def _failure(self, error: DilocoError) -> pb.ControlResponse:
@@ -296,6 +299,10 @@ class Session(Obeying):
                 self._answer(number, self._load(ranges, request.load))
             case "check":
                 self._answer(number, self._check(ranges, request.check))
+            case "keep":
+                named = request.keep.versions
+                ranges.kept.keep_only((x.fragment, version_from(x.version)) for x in named)
+                self._outbox.put_nowait(pb.ControlResponse(number=number))
             case "find_snapshot":
                 self._answer(number, self._find_snapshot(request.find_snapshot))
             case "save":
@@ -364,7 +371,7 @@ class Session(Obeying):
 
     async def _check(self, ranges: Ranges, order: types_pb2.FragmentVersion) -> pb.ControlResponse:
         rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))
-        await self._shard.workers.reads.submit(rebuild)
+        await self._shard.workers.long_reads.submit(rebuild)
         return pb.ControlResponse()
 
     async def _find_snapshot(self, folder: pb.SnapshotFolder) -> pb.ControlResponse:

@@ -40,13 +40,20 @@ class SnapshotTransfer:
         snapshot: the snapshot's range files.
         versions: its version of each fragment.
         runner: runs the synchronizer's own work on the snapshot.
+        on_copied: called after each range.
     """
 
     def __init__(
-        self, group: Group, snapshot: SnapshotRanges, versions: Sequence[Version], runner: Runner
+        self,
+        group: Group,
+        snapshot: SnapshotRanges,
+        versions: Sequence[Version],
+        runner: Runner,
+        on_copied: Callable[[], None] = lambda: None,
     ) -> None:
         self._group, self._snapshot, self._versions = group, snapshot, versions
         self._runner = runner
+        self._on_copied = on_copied
         self._folder = pb.SnapshotFolder(location=snapshot.location)
         self._relaying = asyncio.Lock()
 
@@ -95,6 +102,7 @@ class SnapshotTransfer:
                 )
                 checked(await link.ask(command(order)))
                 del remaining[fragment]
+                self._on_copied()
         except DilocoError as error:
             link.check()
             logger.warning(
@@ -106,6 +114,7 @@ class SnapshotTransfer:
         for fragment, part in remaining.items():
             async with self._relaying:
                 await relay(fragment, part)
+            self._on_copied()
 
     async def _find(self, link: ShardLink) -> None:
         if not link.view.support.handles_snapshots:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -86,7 +86,14 @@ class RemoteSnapshots:
         objects.remove([self.url / str(name) / MANIFEST])  # A store's backup may repeat a name.
         return others
 
-    def upload(self, manifest: Manifest, staging: Path, keep: int, stop: threading.Event) -> None:
+    def upload(
+        self,
+        manifest: Manifest,
+        staging: Path,
+        keep: int,
+        stop: threading.Event,
+        on_copied: Callable[[], None] = lambda: None,
+    ) -> None:
         """Uploads a pinned snapshot, completes it, and removes those that it outdates.
 
         Args:
@@ -94,6 +101,7 @@ class RemoteSnapshots:
             staging: the folder of snapshots in which it is pinned.
             keep: number of complete snapshots to keep.
             stop: set to abandon the upload, which then raises SNAPSHOT_FAILED.
+            on_copied: called after each file.
         """
         name = manifest.name
         source, folder = staging / str(name), self.url / str(name)
@@ -102,6 +110,7 @@ class RemoteSnapshots:
             sizes = {path.name: path.stat().st_size for path in listing(source)}
             for file_name in sizes:
                 objects.write(folder / file_name, _until(stop, source / file_name))
+                on_copied()
         # The leader of a later term may have pruned the files, taking them for abandoned.
         if stop.is_set() or not sizes.items() <= objects.sizes(folder).items():
             raise _abandoned()

@@ -16,6 +16,7 @@ logger = logging.getLogger(__name__)
 INTERVAL_S: Final = 10.0
 """Seconds between two passes in the background."""
 
+_LONG_PASS_S: Final = 5.0
 _PAUSE_FACTOR: Final = 50
 _MAX_PAUSE_S: Final = 60.0
 """In the background, each check is followed by a pause that is this much longer, up to a limit."""
@@ -63,6 +64,15 @@ class Scrubber:
         while True:
             await asyncio.sleep(INTERVAL_S)
             await self.scrub(_PAUSE_FACTOR)
+
+    async def scrub_at_stop(self) -> None:
+        """Makes the last pass. A long one is announced, since a scheduler may cut it short."""
+        text = "checking the store before the stop; a kill now loses no round, but may leave damage"
+        notice = asyncio.get_running_loop().call_later(_LONG_PASS_S, logger.info, text)
+        try:
+            await self.scrub()
+        finally:
+            notice.cancel()
 
     async def scrub(self, pause_factor: float = 0.0) -> None:
         """Makes one pass, by default at full speed."""

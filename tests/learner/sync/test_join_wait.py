@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from concurrent.futures import Future
 from types import SimpleNamespace
 
@@ -40,6 +41,31 @@ def test_join_outlasts_its_timeout_only_while_new_parameters_arrive(is_new):
             with pytest.raises(TimeoutError):
                 await join_wait.await_for(synced, meter, 10.0)
             assert 15.0 <= clock() - began <= 17.0
+        task.cancel()
+
+    run_in_virtual_time(main())
+
+
+@pytest.mark.parametrize("num_advances", [0, 50])
+def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_advances):
+    meter, synced, polls = ProgressMeter(), Future(), itertools.count(1)
+
+    async def watch(_request):
+        progress = pb.SeedProgress(learner_id="b", mark=min(next(polls), num_advances))
+        yield pb.WatchResponse(seed_progress=progress)
+
+    async def main():
+        clock, layout = asyncio.get_running_loop().time, SimpleNamespace(num_fragments=4)
+        link = SimpleNamespace(
+            exchange=SimpleNamespace(synced=synced, join_progress=meter, layout=layout),
+            identity=SimpleNamespace(learner_id="a"),
+            runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),
+            transport=SimpleNamespace(watch=watch),
+        )
+        task, began = asyncio.create_task(join_wait.follow(link)), clock()
+        with pytest.raises(TimeoutError):
+            await join_wait.await_for(synced, meter, 10.0)
+        assert 10.0 <= clock() - began - 2.0 * num_advances <= 12.0
         task.cancel()
 
     run_in_virtual_time(main())

@@ -12,6 +12,7 @@ import torch
 
 from benchmarks.harness.polling import until
 from learner_client import DilocoError, Learner, Reason, wait_for_settings
+from learner_client.core.connection import Event
 from learner_client.transport.tasks import cancel
 from tests.support.learner.learner_kit import NAME, local_vector, make_model, train
 from tests.support.learner.served_synchronizer import served
@@ -96,3 +97,37 @@ async def test_a_port_of_something_else_is_named_in_a_warning_with_the_remedy(nu
     finally:
         await cancel(joining)
         await server.stop(0)
+
+
+@pytest.mark.parametrize(
+    ("steps", "timeout_s", "num_missing"),
+    [([3, 1, 2], None, 0), ([3, 1], None, 1), ([3, 1, 2], 5.0, 2)],
+    ids=["updates keep arriving", "updates stop", "a timeout is given"],
+)
+def test_adopt_published_gets_the_final_model_or_warns(
+    steps, timeout_s, num_missing, monkeypatch, caplog
+):
+    """One update arrives in each period of the wait, and the last round's comes first."""
+    with (
+        served() as running,
+        Learner(make_model(), address=running.address, learner_id=NAME) as learner,
+    ):
+        service, session, coming = running.service, learner._session, iter(steps)
+        catch_up, count = session._boundary.catch_up, len(service.published)
+
+        def pass_a_period(until, _timeout_s):
+            if step := next(coming, 0):
+                p = step % count
+                running.do(
+                    lambda: service.publish(p, step, torch.ones_like(service.published[p][1]))
+                )
+                assert catch_up(lambda _: learner.status.versions[p].global_step == step, 60)
+            return catch_up(until, 0.0)
+
+        monkeypatch.setattr(session._boundary, "catch_up", pass_a_period)
+        session.exchange.on_last_step(3)
+        session.exchange.on_event(Event.STOP, "complete")
+        assert learner.adopt_published(timeout_s) == 3
+    warned = [x for x in caplog.messages if "NO_PROGRESS" in x]
+    assert len(warned) == bool(num_missing)
+    assert all(f"{num_missing} of {count} fragments" in x for x in warned)

@@ -264,6 +264,8 @@ class ScriptedSynchronizer(
     async def Watch(self, request, context):
         is_learner = request.HasField("incarnation")
         await self._check(context, "Watch", request.incarnation if is_learner else None)
+        if request.reader_id or request.asks_for_seed:
+            return  # as releases before 0.5.0 do
         if self.refuse_watch is not None:
             error, self.refuse_watch = self.refuse_watch, None
             await abort(context, error)

@@ -1,0 +1,165 @@
+"""Downloads one consistent cut of the published model, which the hub keeps meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from typing import Final
+
+import torch
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
+from decoupled_diloco.rpc.wire import held_from, held_to, malformed
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import Clock, UpdateName
+from decoupled_diloco.values.versions import Version
+from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
+from learner_client.model.vector_file import Vector, values_of
+from learner_client.sync.push_messages import ranges_at
+from learner_client.sync.routes import Routes
+from learner_client.sync.updates import apply_ranges
+from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.tasks import cancel
+
+_LOG = logging.getLogger(__name__)
+
+_RENEW_S: Final = 5.0
+_RETRY_S: Final = 0.5
+_END_S: Final = 2.0
+_STALL_S: Final = 120.0
+
+
+class CutReader:
+    """Reads cuts for one observer. After a lost connection, it goes on in the same cut.
+
+    Args:
+        search: has the transport to the leader, and dials the shards.
+        layout: the layout of the run.
+        request: names the run and the observer.
+        held: the observer's copies by fragment, which this brings to the cut's versions.
+        store: returns the form in which a new copy is held. It runs in a thread.
+    """
+
+    def __init__(
+        self,
+        search: LeaderSearch,
+        layout: Layout,
+        request: pb.WatchRequest,
+        held: dict[int, tuple[Version, Vector]],
+        store: Callable[[torch.Tensor], Vector],
+    ) -> None:
+        self._search = search
+        self._layout = layout
+        self._name = request.watcher_id
+        self._request = pb.WatchRequest(fetch=UpdateName(), reader_id=secrets.randbits(64) | 1)
+        self._request.MergeFrom(request)
+        self._held = held
+        self._store = store
+        self._step: int | None = None
+
+    async def read(self) -> Clock | None:
+        """Returns the clock of the cut that is then held, or None if this hub lends none.
+
+        Raises:
+            DilocoError: the leader is lost, or nothing arrives.
+        """
+        arrivals = ProgressMeter()
+        routes = Routes(self._name, self._search.transport, self._search.dial, arrivals)
+        try:
+            clock = await self._read(routes, arrivals)
+        except asyncio.CancelledError:
+            await self._end()
+            raise
+        finally:
+            await routes.aclose()
+        if clock is not None:
+            self._step = None
+            await self._end()
+        return clock
+
+    async def _read(self, routes: Routes, arrivals: ProgressMeter) -> Clock | None:
+        reminder = Reminder(time.monotonic)
+        while (cut := await self._ask()) is not None:
+            if not cut.versions:
+                if reminder.is_due():
+                    text = "%s: waiting until one of %d other readers has its model"
+                    _LOG.warning(text, self._name, cut.num_readers_ahead)
+                await asyncio.sleep(_RETRY_S)
+                continue
+            self._note_step(cut.clock.own_step)
+            lacking = self._lacking(cut)
+            if reminder.is_due():
+                text = "%s: %d of %d fragments are still to come"
+                _LOG.info(text, self._name, len(lacking), len(cut.versions))
+            if lacking and not await self._fetch(routes, arrivals, cut, *lacking[0]):
+                await self._end()
+                await asyncio.sleep(_RETRY_S)
+            elif len(lacking) <= 1:
+                return cut.clock
+        return None
+
+    def _note_step(self, step: int) -> None:
+        if self._held and self._step not in (None, step):
+            text = "%s: the hub has lost global step %d; reading global step %d instead"
+            _LOG.warning(text, self._name, self._step, step)
+        self._step = step
+
+    def _lacking(self, cut: pb.Cut) -> list[tuple[int, Version]]:
+        """Returns the versions to fetch, in the order in which later rounds replace them."""
+        count = self._layout.num_fragments
+        versions = held_from(cut.versions, count)
+        if len(versions) < count:
+            raise malformed(f"a cut has {len(versions)} of {count} fragments")
+        lacking = versions.items() - self._versions().items()
+        return sorted(lacking, key=lambda item: (item[0] - cut.clock.own_step - 1) % count)
+
+    def _versions(self) -> dict[int, Version]:
+        return {fragment: version for fragment, (version, _) in self._held.items()}
+
+    async def _fetch(
+        self, routes: Routes, arrivals: ProgressMeter, cut: pb.Cut, fragment: int, version: Version
+    ) -> bool:
+        """Brings a fragment to its version. Returns False if the hub no longer has that."""
+        request = range_request(self._name, fragment, 0, self._versions().get(fragment), version)
+        request.range.is_of_cut = True
+        header = pb.UpdateHeader(shard_addresses=cut.shard_addresses)
+        ranges = ranges_at(self._layout.fragments[fragment], cut.shard_addresses)
+        arrivals.forget_positions()
+        watchdog = Watchdog(arrivals, _STALL_S, time.monotonic)
+        fetching = asyncio.create_task(routes.fetch(header, request, ranges))
+        try:
+            while not (await asyncio.wait([fetching], timeout=_RENEW_S))[0]:
+                if watchdog.has_expired():
+                    why = f"nothing of fragment {fragment} has arrived for {_STALL_S:g} s"
+                    raise DilocoError(Reason.UNAVAILABLE, f"{why}; see `diloco status`")
+                await self._ask()
+        finally:
+            await cancel(fetching)
+        if (fetched := fetching.result()) is None:
+            return False
+        vector = await asyncio.to_thread(self._apply, fragment, version, fetched)
+        self._held[fragment] = version, vector
+        return True
+
+    def _apply(self, fragment: int, version: Version, ranges: list[RangeUpdate]) -> Vector:
+        base = values_of(self._held[fragment][1]) if fragment in self._held else None
+        return self._store(apply_ranges(fragment, version, ranges, base))
+
+    async def _ask(self, *, ends_cut: bool = False) -> pb.Cut | None:
+        request = pb.WatchRequest(held=held_to(self._versions()), ends_cut=ends_cut)
+        request.MergeFrom(self._request)
+        async with contextlib.aclosing(self._search.transport.watch(request)) as responses:
+            response = await anext(responses, None)
+        return response.cut if response is not None and response.HasField("cut") else None
+
+    async def _end(self) -> None:
+        """Gives the cut back. If that fails, the hub frees it after a while."""
+        with contextlib.suppress(DilocoError, TimeoutError):
+            async with asyncio.timeout(_END_S):
+                await self._ask(ends_cut=True)
