@@ -15,7 +15,7 @@ import torch
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.range_updates import RangeUpdate, range_request
-from decoupled_diloco.rpc.wire import held_from, held_to, malformed
+from decoupled_diloco.rpc.wire import held_from, held_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import Clock, UpdateName
 from decoupled_diloco.values.versions import Version
@@ -62,6 +62,24 @@ class CutReader:
         self._held = held
         self._store = store
         self._step: int | None = None
+        self._arrivals = ProgressMeter()
+
+    def routes(self) -> Routes:
+        """Returns new routes to the shards. The caller must close them."""
+        return Routes(self._name, self._search.transport, self._search.dial, self._arrivals)
+
+    async def take(self, routes: Routes, announced: pb.UpdateHeader) -> None:
+        """Fetches an update that follows the cut from the shards that its header names.
+
+        Raises:
+            DilocoError: UNAVAILABLE if they no longer have it, or nothing arrives.
+        """
+        fragment = announced.fragment
+        if fragment >= self._layout.num_fragments:
+            raise malformed(f"an update of fragment {fragment} of {self._layout.num_fragments}")
+        if not await self._fetch(routes, announced, fragment, version_from(announced.result)):
+            why = "this reader is behind the retained updates, and skips to the newest model"
+            raise DilocoError(Reason.UNAVAILABLE, why)
 
     async def read(self) -> Clock | None:
         """Returns the clock of the cut that is then held, or None if this hub lends none.
@@ -69,10 +87,9 @@ class CutReader:
         Raises:
             DilocoError: the leader is lost, or nothing arrives.
         """
-        arrivals = ProgressMeter()
-        routes = Routes(self._name, self._search.transport, self._search.dial, arrivals)
+        routes = self.routes()
         try:
-            clock = await self._read(routes, arrivals)
+            clock = await self._read(routes)
         except asyncio.CancelledError:
             await self._end()
             raise
@@ -83,7 +100,7 @@ class CutReader:
             await self._end()
         return clock
 
-    async def _read(self, routes: Routes, arrivals: ProgressMeter) -> Clock | None:
+    async def _read(self, routes: Routes) -> Clock | None:
         reminder = Reminder(time.monotonic)
         while (cut := await self._ask()) is not None:
             if not cut.versions:
@@ -97,7 +114,7 @@ class CutReader:
             if reminder.is_due():
                 text = "%s: %d of %d fragments are still to come"
                 _LOG.info(text, self._name, len(lacking), len(cut.versions))
-            if lacking and not await self._fetch(routes, arrivals, cut, *lacking[0]):
+            if lacking and not await self._fetch(routes, cut, *lacking[0]):
                 await self._end()
                 await asyncio.sleep(_RETRY_S)
             elif len(lacking) <= 1:
@@ -123,22 +140,23 @@ class CutReader:
         return {fragment: version for fragment, (version, _) in self._held.items()}
 
     async def _fetch(
-        self, routes: Routes, arrivals: ProgressMeter, cut: pb.Cut, fragment: int, version: Version
+        self, routes: Routes, source: pb.Cut | pb.UpdateHeader, fragment: int, version: Version
     ) -> bool:
         """Brings a fragment to its version. Returns False if the hub no longer has that."""
         request = range_request(self._name, fragment, 0, self._versions().get(fragment), version)
-        request.range.is_of_cut = True
-        header = pb.UpdateHeader(shard_addresses=cut.shard_addresses)
-        ranges = ranges_at(self._layout.fragments[fragment], cut.shard_addresses)
-        arrivals.forget_positions()
-        watchdog = Watchdog(arrivals, _STALL_S, time.monotonic)
+        request.range.is_of_cut = isinstance(source, pb.Cut)
+        header = pb.UpdateHeader(shard_addresses=source.shard_addresses)
+        ranges = ranges_at(self._layout.fragments[fragment], source.shard_addresses)
+        self._arrivals.forget_positions()
+        watchdog = Watchdog(self._arrivals, _STALL_S, time.monotonic)
         fetching = asyncio.create_task(routes.fetch(header, request, ranges))
         try:
             while not (await asyncio.wait([fetching], timeout=_RENEW_S))[0]:
                 if watchdog.has_expired():
                     why = f"nothing of fragment {fragment} has arrived for {_STALL_S:g} s"
                     raise DilocoError(Reason.UNAVAILABLE, f"{why}; see `diloco status`")
-                await self._ask()
+                if request.range.is_of_cut:
+                    await self._ask()
         finally:
             await cancel(fetching)
         if (fetched := fetching.result()) is None:

@@ -159,13 +159,17 @@ class Observer:
             yield self._published(cut)
         stager = UpdateStager(self._layout)
         held = held_to({p: version for p, (version, _) in self._held.items()})
-        request = synchronizer_pb2.WatchRequest(held=held)
+        request = synchronizer_pb2.WatchRequest(held=held, fetches_ranges=cut is not None)
         request.MergeFrom(self._request)
         call = striped_watch.watch(self._search.transport, request, stager.largest_bytes)
-        async with contextlib.aclosing(call) as responses:
+        routes = self._reader.routes()
+        async with contextlib.aclosing(routes), contextlib.aclosing(call) as responses:
             while (response := await self._while_leading(anext(responses, None))) is not None:
                 kind = response.WhichOneof("kind")
-                if kind == "header":
+                if response.header.shard_addresses:
+                    await self._while_leading(self._reader.take(routes, response.header))
+                    self._num_chunks += 1
+                elif kind == "header":
                     stager.header(response.header)
                 elif kind == "chunk":
                     self._num_chunks += 1
