@@ -126,7 +126,12 @@ def download_cut(snapshot: Url, directory: Path, *, with_ranges: bool = True) ->
         DilocoError: an error of `objects`.
         OSError: the directory cannot be written.
     """
-    fixed = (MANIFEST, store_format.RUN_FILE, store_format.BUFFERS_FILE)
+    fixed = (
+        MANIFEST,
+        store_format.RUN_FILE,
+        store_format.BUFFERS_FILE,
+        store_format.POSITIONS_FILE,
+    )
     patterns = (store_format.RECORD_NAME, store_format.FRAGMENT_NAME, store_format.ENTRY_NAME)
     for name in sorted(objects.sizes(snapshot), key=lambda name: name == MANIFEST):
         is_range = with_ranges and RangeFile.parse(name) is not None

@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Role, Strategy, TensorSpec, build_layout
 
 STORE_FORMAT: Final = 1
-"""Format of the run's description, the buffers and manifests, and of record files without logs."""
+"""Format of the run's description, buffers, data positions, manifests, and records without logs."""
 
 LOG_FORMAT: Final = 2
 """Format of log entries, and of the record files that can name them."""
@@ -33,6 +33,7 @@ RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT, SHARDED_SNAPS
 
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
+POSITIONS_FILE: Final = "positions.json"
 RESTORING_FILE: Final = "restoring.json"
 """File of a term that points to a restored snapshot, until the shards have loaded that."""
 SHARDS_FOLDER: Final = "shards"

@@ -74,6 +74,7 @@ class ReplicateHello(_message.Message):
     APPLIES_LOG_FIELD_NUMBER: _builtins.int
     NUM_SHARDS_FIELD_NUMBER: _builtins.int
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    KEEPS_POSITIONS_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -96,6 +97,8 @@ class ReplicateHello(_message.Message):
     """The number of its shards, if it has several. It must equal the leader's."""
     transfer_id: _builtins.int
     """Random and not 0 if the standby may open stripes, which are calls of Watch."""
+    keeps_positions: _builtins.bool
+    """True if the standby keeps the data positions; others are not sent any."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -119,10 +122,11 @@ class ReplicateHello(_message.Message):
         applies_log: _builtins.bool = ...,
         num_shards: _builtins.int = ...,
         transfer_id: _builtins.int = ...,
+        keeps_positions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_positions", b"keeps_positions", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -167,6 +171,7 @@ class ReplicateResponse(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     CHALLENGE_FIELD_NUMBER: _builtins.int
     BUFFERS_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def record(self) -> Global___ReplicateRecord:
         """A round record; tensors follow."""
@@ -195,6 +200,10 @@ class ReplicateResponse(_message.Message):
     def buffers(self) -> _buffers_pb2.FetchBuffersResponse:
         """Header or chunk of the run's newest buffers, between two records; not acknowledged."""
 
+    @_builtins.property
+    def positions(self) -> Global___PositionsPart:
+        """A part of the newest data positions, between two records; not acknowledged."""
+
     def __init__(
         self,
         *,
@@ -205,16 +214,43 @@ class ReplicateResponse(_message.Message):
         state: Global___ReplicaState | None = ...,
         challenge: Global___ReplicateChallenge | None = ...,
         buffers: _buffers_pb2.FetchBuffersResponse | None = ...,
+        positions: Global___PositionsPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge", "buffers"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge", "buffers", "positions"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___ReplicateResponse: _TypeAlias = ReplicateResponse  # noqa: Y015
+
+@_typing.final
+class PositionsPart(_message.Message):
+    """A part of the file of data positions, as the store writes it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next bytes."""
+    is_last: _builtins.bool
+    """True if they end the file."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        is_last: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "is_last", b"is_last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PositionsPart: _TypeAlias = PositionsPart  # noqa: Y015
 
 @_typing.final
 class ReplicateChallenge(_message.Message):

@@ -794,7 +794,7 @@ Global___InnerStep: _TypeAlias = InnerStep  # noqa: Y015
 
 @_typing.final
 class LoaderRecord(_message.Message):
-    """A learner's record of its data loaders. The leader returns it unread when that id joins again."""
+    """The position in a data shard. The leader stores it unread, for the shard's next process."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -30,8 +30,8 @@ from synchronizer_server.leader.cuts import Cuts
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.health.monitor import HealthMonitor
-from synchronizer_server.leader.loader_records import LoaderRecords
 from synchronizer_server.leader.local_fragments import LocalFragments
+from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.recovery import Recoveries
 from synchronizer_server.leader.roll_backs import RollBacks
 from synchronizer_server.leader.round_work import RoundWork
@@ -99,12 +99,17 @@ class Engine:
             handle=self.handle,
         )
         self.recoveries = Recoveries(self.send_to, deps.journal)
+        self.positions = DataPositions(deps, self.spawn)
         self.snapshots = SnapshotCoordinator(
-            deps, self.fragments, handle=self.handle, send_all=self._send_all, spawn=self.spawn
+            deps,
+            self.fragments,
+            positions=self.positions.current,
+            handle=self.handle,
+            send_all=self._send_all,
+            spawn=self.spawn,
         )
         self.buffers = PublishedBuffers(deps, lambda: self.closed)
         self.health = HealthMonitor(deps, self.handle)
-        self.loader_records = LoaderRecords()
         self.quorum_owed = False
         """Whether a write of the quorum failed, so that the membership may hold an older one."""
         self.complete = asyncio.Event()
@@ -290,6 +295,8 @@ class Engine:
         self.health.peers.on_published(effect.summary, self.layout)
         self.health.on_published(effect.summary)
         self._site_monitor.on_published()
+        if effect.summary.fragment == 0:
+            self.positions.save_soon()
         if effect.summary.rolled_back:
             fragment = effect.summary.fragment
             self.roll_backs.published(fragment, self.updates.version(fragment))
@@ -356,6 +363,8 @@ class Engine:
 
     def stream_ended(self, stream: ReportStream) -> None:
         """Notifies the core that a report stream ended, unless it was replaced or ended before."""
+        if not self.closed:
+            self.positions.save_soon()
         if self.streams.get(stream.learner_id) is stream:
             del self.streams[stream.learner_id]
             if self.closed:

@@ -62,7 +62,7 @@ class JoinHandler:
         check_capacity: raises DilocoError if the first learner's model does not fit.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         origin: identity and history of the run. The first join of a new run adds the uid.
-        parent: of a branch. Learners with its ids continue on their data shards, where possible.
+        parent: of a branch. Its data shards go on where they were, if possible under their ids.
     """
 
     def __init__(
@@ -124,6 +124,7 @@ class JoinHandler:
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
                 self._check_follows_tokens(request)
+                self._check_division()
             response = self._response(learner_id, known, protocol)
             response.shared_frozen.extend(spec.name for spec in shared)
             return packed(response) if is_packed else response
@@ -392,6 +393,28 @@ class JoinHandler:
         used = {*self._inherited_shards.values(), *(x.shard for x in state.roster)}
         return next((x for x in range(state.settings.num_learners) if x not in used), None)
 
+    def _inherited_step(self, learner_id: str, shard: int) -> int:
+        """Returns the parent's steps on a fixed data shard, or with leases those of the id."""
+        if self._engine.deps.settings.data_mode == "shards":
+            owners = {number: name for name, number in self._inherited_shards.items()}
+            learner_id = owners.get(shard, learner_id)
+        return self._inherited_steps.get(learner_id, 0)
+
+    def _check_division(self) -> None:
+        """Warns at a branch's first join if it divides the data otherwise than its parent."""
+        state = self._engine.core.state
+        before = 1 + max(self._inherited_shards.values(), default=-1)
+        now = state.settings.num_learners
+        is_first = len(state.roster) == 1 and not any(x.local_step for x in state.roster)
+        if is_first and state.settings.data_mode == "shards" and before not in (0, now):
+            self._engine.deps.warnings.warn(
+                Reason.DATA_REPLAYED,
+                "fleet",
+                f"the number of data shards was {before} in the parent, and is {now} in this "
+                "branch. On the parent's data, it repeats some samples and leaves out others; keep "
+                "num_learners, or train both runs with data_mode = leases. New data is unaffected",
+            )
+
     def _shard(self, learner_id: str, claimed: int | None) -> int:
         state = self._engine.core.state
         shard = self._engine.core.shard_for(learner_id, claimed)
@@ -418,6 +441,10 @@ class JoinHandler:
         learner = state.roster.current(learner_id, incarnation)
         assert learner is not None, "joined"
         assert engine.layout is not None, "checked"
+        record = engine.positions.record_of(learner.shard)
+        local_step = learner.local_step or self._inherited_step(learner_id, learner.shard)
+        if record is not None and state.settings.data_mode == "shards":
+            local_step = max(local_step, record.local_step)  # Steps after the last round count.
         return pb.JoinResponse(
             claim=engine.claim(),
             incarnation=incarnation_to(incarnation),
@@ -425,13 +452,13 @@ class JoinHandler:
             layout_fingerprint=engine.layout.fingerprint,
             seed=state.seeder == (learner_id, incarnation),
             shard=learner.shard,
-            local_step=learner.local_step or self._inherited_steps.get(learner_id, 0),
+            local_step=local_step,
             addresses=engine.deps.addresses,
             clock=engine.clock_message(),
             protocol_version=protocol,
             origin=self.origin,
             accepts_warnings=True,
-            loaders=engine.loader_records.get(learner_id),
+            loaders=record,
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,
             max_parts=engine.fragments.max_parts,

@@ -21,6 +21,7 @@ from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.positions import Positions
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,7 @@ class SnapshotCoordinator:
     Args:
         deps: the engine's components.
         fragments: puts the model into a snapshot.
+        positions: returns the position of each data shard.
         handle: feeds an event to the core.
         send_all: sends a message to every connected learner.
         spawn: starts a background task.
@@ -52,12 +54,15 @@ class SnapshotCoordinator:
         deps: Dependencies,
         fragments: Fragments,
         *,
+        positions: Callable[[], Positions],
         handle: Callable[[ev.Event], object],
         send_all: Callable[[pb.ReportResponse], None],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._deps = deps
         self._fragments = fragments
+        self._positions = positions
+        self._positions_at_cut = positions()
         self._handle = handle
         self._send_all = send_all
         self._spawn = spawn
@@ -188,6 +193,7 @@ class SnapshotCoordinator:
         assert cut.record.global_step == effect.global_step, "the next is not persisted yet"
         self._num_copied = 0
         self._pinned = self._fragments.pin(cut, self._count_copy)
+        self._positions_at_cut = self._positions()
         self._spawn(self._watch_pin(effect.global_step, self._pinned))
         self._notify(effect.global_step, over=False)
         for future in self._requests.values():
@@ -235,6 +241,10 @@ class SnapshotCoordinator:
         except DilocoError:
             return  # `_watch_pin` ends the snapshot
         try:
+            if self._positions_at_cut.shards:
+                await committer.snapshot_runner.submit(
+                    partial(committer.store.keep_positions, self._positions_at_cut, manifest.name)
+                )
             if self._deps.uploads is None:
                 await committer.snapshot_runner.submit(
                     lambda: committer.store.keep_snapshot(manifest, keep)

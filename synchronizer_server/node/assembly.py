@@ -293,6 +293,8 @@ def _begin_term(engine: Engine, store: RoundStore, loaded: Loaded | None) -> Non
             Reason.STORE_CORRUPT, "the newest record belongs to another layout; restore a backup"
         )
     store.begin_term(term, _first_record(record, term))
+    went_back = _last_restore(loaded)
+    engine.positions.load(went_back.term if went_back else 0)
     journal.write("start", term=term, global_step=record.global_step, restored=True)
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
@@ -303,6 +305,7 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     await runner.submit(lambda: _begin_term(engine, store, loaded))
     _start(engine, store, loaded)
     await engine.buffers.load()
+    engine.positions.save_soon()
 
 
 def _start(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:

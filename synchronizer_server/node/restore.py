@@ -162,6 +162,7 @@ def _restore(
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
         loaded = None
+    positions = store.read_positions(manifest.name)
     record, _ = store.restore_snapshot(manifest.name)
     newest = None if loaded is None else loaded[0]
     num_ahead = None if skip_data is None else _num_to_skip(skip_data, record, newest)
@@ -169,6 +170,8 @@ def _restore(
     store.begin_term(
         term, dataclasses.replace(first, term=term, fragment=None, contributions=(), dropped=())
     )
+    if positions is not None:
+        store.keep_positions(dataclasses.replace(positions, term=term))
     return RestoreResult(
         manifest=manifest,
         term=term,

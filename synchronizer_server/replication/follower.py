@@ -67,6 +67,7 @@ from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.tasks import first_of
 
@@ -76,6 +77,10 @@ FIRST_MESSAGE_TIMEOUT_S: Final = ADMIN_DEADLINE_S
 SILENCE_TIMEOUT_S: Final = KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S
 
 Call = grpc.aio.StreamStreamCall[Any, Any]
+
+_MAX_POSITIONS_BYTES: Final = 1 << 30
+
+_Received = Transfer | BufferSet | Positions
 
 
 class Follower:
@@ -133,6 +138,7 @@ class Follower:
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
+        self._positions = bytearray()
         self._progress, self._writing = ProgressReporter(), asyncio.Lock()
         self._stripes = DownloadStripes(STANDBY)
         self._large_tensor = asyncio.Event()
@@ -208,6 +214,7 @@ class Follower:
             if self._stager is not None:
                 self._stager.close()
             self.streaming, self._stager, self._buffers = False, None, None
+            self._positions.clear()
             await channel.close()
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
@@ -224,7 +231,7 @@ class Follower:
         if first.WhichOneof("kind") != "run":
             raise malformed("the leader did not answer the hello with the run")
         support = await self._begin(first.run, handshake, highest, leader)
-        due: asyncio.Queue[Transfer | BufferSet] = asyncio.Queue(MAX_RECORDS)
+        due: asyncio.Queue[_Received] = asyncio.Queue(MAX_RECORDS)
         self._progress = ProgressReporter()
 
         async def report(num_bytes: int) -> None:
@@ -248,7 +255,7 @@ class Follower:
                 self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, ANY_STREAM))
                 await self._large_tensor.wait()
 
-    async def _receive(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
+    async def _receive(self, call: Call, due: asyncio.Queue[_Received]) -> None:
         while True:
             if (transfer := await self._take(await self._read_next(call))) is not None:
                 if isinstance(transfer, Transfer):
@@ -256,11 +263,13 @@ class Follower:
                 await due.put(transfer)
                 del transfer  # it may hold the whole model
 
-    async def _keep(self, call: Call, due: asyncio.Queue[Transfer | BufferSet]) -> None:
+    async def _keep(self, call: Call, due: asyncio.Queue[_Received]) -> None:
         while True:
             item = await due.get()
             if isinstance(item, BufferSet):
                 await self._runner.submit(functools.partial(self._store.keep_buffers, item))
+            elif isinstance(item, Positions):
+                await self._runner.submit(functools.partial(self._store.keep_positions, item))
             else:
                 await self._persist(call, item)
             del item
@@ -342,6 +351,7 @@ class Follower:
             protocol_version=spoken.oldest,
             newest_protocol_version=spoken.newest_on_wire,
             keeps_buffers=True,
+            keeps_positions=True,
             applies_log=True,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
@@ -407,8 +417,8 @@ class Follower:
         self.description = kept
         return layout
 
-    async def _take(self, response: pb.ReplicateResponse) -> Transfer | BufferSet | None:
-        """Handles a message; returns the record or the buffers that it completes."""
+    async def _take(self, response: pb.ReplicateResponse) -> _Received | None:
+        """Handles a message; returns the record, buffers or positions that it completes."""
         stager = self._stager
         match response.WhichOneof("kind"):
             case "state":
@@ -429,6 +439,8 @@ class Follower:
                 return stager.record(response.record)
             case "buffers":
                 return self._take_buffers(response.buffers)
+            case "positions":
+                return await self._take_positions(response.positions)
             case "tensor":
                 stager.tensor(response.tensor)
                 if response.tensor.encoding.payload_bytes >= MIN_STRIPED_BYTES:
@@ -440,6 +452,19 @@ class Follower:
                 if is_complete:
                     return await asyncio.to_thread(stager.decode)  # never behind the store
         return None
+
+    async def _take_positions(self, part: pb.PositionsPart) -> Positions | None:
+        self._positions += part.data
+        if len(self._positions) > _MAX_POSITIONS_BYTES:
+            raise malformed("the data positions are too large")
+        if not part.is_last:
+            return None
+        data = bytes(self._positions)
+        self._positions.clear()
+        try:
+            return await asyncio.to_thread(Positions.decode, data)
+        except DilocoError as error:
+            raise malformed(f"the data positions cannot be read: {error.message}") from error
 
     def _take_buffers(self, part: buffers_pb2.FetchBuffersResponse) -> BufferSet | None:
         if part.WhichOneof("kind") == "header":

@@ -35,8 +35,11 @@ from synchronizer_server.rpc.refusals import Refusals
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RunDescription
+from synchronizer_server.store.positions import Positions
 
 logger = logging.getLogger(__name__)
+
+_PART_BYTES: Final = 1 << 16
 
 MAX_STANDBYS: Final = 8
 
@@ -83,6 +86,7 @@ class ReplicationLeader:
         self._newest: Persisted | None = None
         self._damaged: set[int] = set()
         self._buffers: BufferSet | None = None
+        self._positions: Positions | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
         self._limits = StreamLimits(refusals)
@@ -114,6 +118,12 @@ class ReplicationLeader:
     def send_buffers(self, buffers: BufferSet) -> None:
         """Queues the newest buffers for every standby that keeps them; never waits."""
         self._buffers = buffers
+        for outbox in self._outboxes.values():
+            outbox.wake()
+
+    def send_positions(self, positions: Positions) -> None:
+        """Queues the newest data positions for every standby that keeps them; never waits."""
+        self._positions = positions
         for outbox in self._outboxes.values():
             outbox.wake()
 
@@ -273,7 +283,7 @@ class ReplicationLeader:
             protocol=protocol,
             applies_log=support.applies_log,
         )
-        sent_buffers = None
+        sent_buffers = sent_positions = None
         while not outbox.closed:
             if described is not self._description:
                 described = self._description
@@ -291,6 +301,11 @@ class ReplicationLeader:
                     yield pb.ReplicateResponse(buffers=part)
                     if (in_sync := outbox.take_state()) is not None:
                         yield state_message(in_sync=in_sync)
+            positions = self._positions if support.keeps_positions else None
+            if positions is not None and positions is not sent_positions:
+                sent_positions = positions
+                async for message in _with_notices(outbox, _parts_of(positions)):
+                    yield message
             shipment = outbox.take(None if self._newest is None else self._newest.cut)
             if shipment is None:
                 await outbox.changed()
@@ -304,6 +319,14 @@ class ReplicationLeader:
     def _known(self) -> Persisted:
         assert self._newest is not None, "a record was sent"
         return self._newest
+
+
+async def _parts_of(positions: Positions) -> Messages:
+    data = await asyncio.to_thread(positions.encode)
+    for start in range(0, len(data), _PART_BYTES):
+        stop = start + _PART_BYTES
+        part = pb.PositionsPart(data=data[start:stop], is_last=stop >= len(data))
+        yield pb.ReplicateResponse(positions=part)
 
 
 async def _with_notices(outbox: Outbox, messages: Messages) -> Messages:

@@ -32,12 +32,14 @@ class StandbySupport:
     Attributes:
         protocol: the negotiated protocol version.
         keeps_buffers: whether it stores the model's buffers.
+        keeps_positions: whether it stores the data positions.
         applies_log: whether it takes log entries. Otherwise it needs whole states, and records
             with SHA-256 digests.
     """
 
     protocol: int
     keeps_buffers: bool
+    keeps_positions: bool
     applies_log: bool
 
     @classmethod
@@ -49,6 +51,7 @@ class StandbySupport:
         return cls(
             protocol=agree(theirs, us="the leader", them=f"standby {hello.standby_id}"),
             keeps_buffers=hello.keeps_buffers,
+            keeps_positions=hello.keeps_positions,
             applies_log=hello.applies_log,
         )
 

@@ -64,7 +64,7 @@ async def _read(
                 step = request.inner_step
                 engine.health.on_step(event, step.signals if step.HasField("signals") else None)
                 if step.HasField("loaders"):
-                    engine.loader_records.keep(stream.learner_id, step.loaders)
+                    engine.positions.keep(stream.learner_id, step.loaders)
             elif isinstance(event, ev.Heard):
                 beat = request.heartbeat
                 idle_s = beat.idle_seconds if beat.HasField("idle_seconds") else math.inf

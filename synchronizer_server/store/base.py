@@ -17,6 +17,7 @@ from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.logs import Cut, Logs
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.positions import Positions
 
 RunDescription = dict[str, object]
 """A run's uid, tensor specifications and settings, as JSON values."""
@@ -172,6 +173,20 @@ class RoundStore(Protocol):
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old set stays.
+        """
+
+    def read_positions(self, snapshot: SnapshotName | None = None) -> Positions | None:
+        """Returns the data positions of the store or of a snapshot; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
+
+    def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
+        """Replaces the data positions of the store or of a pinned snapshot, durably.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old ones stay.
         """
 
     def pin(self, cut: Cut) -> None:

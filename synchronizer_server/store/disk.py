@@ -3,6 +3,7 @@
     PATH/run.json                                              the run's description
     PATH/group-000/lock                                        held by the single writer
     PATH/group-000/buffers.bin                                 the model's buffers, if it has any
+    PATH/group-000/positions.json                              the position of each data shard
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/term-00000001/round-0000000123.json         round record
     PATH/group-000/term-00000001/fragment-0003-0000000099.safetensors     checkpoint
@@ -48,6 +49,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
+from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
 from decoupled_diloco.values.urls import Url
@@ -94,6 +96,7 @@ from synchronizer_server.store.logs import (
 )
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import StorePaths, listing
+from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.scrubbing import Check, Damage
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
@@ -495,6 +498,24 @@ class DiskStore(RoundStore):
                 self.keep_buffers(buffers)
         except DilocoError as error:  # the term has begun, and the next offer replaces them
             logger.warning("the snapshot's buffers could not be restored: %s", error.message)
+
+    # -- data positions ---------------------------------------------------------------------------
+
+    def read_positions(self, snapshot: SnapshotName | None = None) -> Positions | None:
+        """See ``RoundStore.read_positions``."""
+        path = self._snapshots.positions_path(snapshot) if snapshot else self._paths.positions
+        with storage_errors(path):
+            return read_file(path, Positions.decode) if path.exists() else None
+
+    def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
+        """See ``RoundStore.keep_positions``."""
+        data = positions.encode()
+        if snapshot is not None:
+            write_durably(self._snapshots.positions_path(snapshot), data)
+            return
+        self._check_there()
+        write_durably(self._paths.positions, data)
+        self.originals[self._paths.positions] = (data,)
 
     # -- snapshots --------------------------------------------------------------------------------
 

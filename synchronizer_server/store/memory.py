@@ -32,6 +32,7 @@ from synchronizer_server.store.logs import (
     at_once,
 )
 from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.positions import Positions
 
 
 class MemoryFiles:
@@ -81,6 +82,7 @@ class MemoryStore(RoundStore):
         self._manifests: dict[SnapshotName, Manifest] = {}
         self._restored: SnapshotName | None = None
         self._buffers: BufferSet | None = None
+        self._positions: dict[SnapshotName | None, Positions] = {}
 
     @property
     def _tip(self) -> RoundRecord | None:
@@ -184,6 +186,14 @@ class MemoryStore(RoundStore):
     def keep_buffers(self, buffers: BufferSet) -> None:
         """See ``RoundStore.keep_buffers``."""
         self._buffers = buffers
+
+    def read_positions(self, snapshot: SnapshotName | None = None) -> Positions | None:
+        """See ``RoundStore.read_positions``."""
+        return self._positions.get(snapshot)
+
+    def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
+        """See ``RoundStore.keep_positions``."""
+        self._positions[snapshot] = positions
 
     def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""

@@ -30,6 +30,7 @@ class StorePaths:
         directory: the group's directory.
         run: file of the run's description.
         buffers: file of the model's persistent buffers.
+        positions: file of the data shards' positions.
         lock: the writer's lock file.
         unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
@@ -40,6 +41,7 @@ class StorePaths:
         self.directory = root / names.group_name(group)
         self.run = root / names.RUN_FILE
         self.buffers = self.directory / names.BUFFERS_FILE
+        self.positions = self.directory / names.POSITIONS_FILE
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
@@ -85,8 +87,9 @@ class StorePaths:
 
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
-        if (buffers := self.buffers.with_name(self.buffers.name + TEMPORARY_SUFFIX)).exists():
-            yield buffers
+        for file in (self.buffers, self.positions):
+            if (draft := file.with_name(file.name + TEMPORARY_SUFFIX)).exists():
+                yield draft
         for directory in [self.root, *(path for _, path in self.terms())]:
             for path in listing(directory):
                 name = path.name.removesuffix(TEMPORARY_SUFFIX)

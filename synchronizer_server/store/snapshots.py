@@ -6,6 +6,7 @@
     PATH/snapshots/TERM.STEP/shard-1-of-4.fragment-0003.*     with shards, instead of those two
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
+    PATH/snapshots/TERM.STEP/positions.json                   the position of each data shard
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
     PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
 
@@ -36,7 +37,12 @@ from decoupled_diloco.storage.snapshots import (
     line_of,
     names_among,
 )
-from decoupled_diloco.storage.store_format import BUFFERS_FILE, RUN_FILE, record_name
+from decoupled_diloco.storage.store_format import (
+    BUFFERS_FILE,
+    POSITIONS_FILE,
+    RUN_FILE,
+    record_name,
+)
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.store.base import snapshot_missing
 from synchronizer_server.store.checking import check_log
@@ -203,6 +209,10 @@ class DiskSnapshots:
     def buffers_path(self, name: SnapshotName) -> Path:
         """Returns the path of the model's buffers in a snapshot. The file may not exist."""
         return self._directory(name) / BUFFERS_FILE
+
+    def positions_path(self, name: SnapshotName) -> Path:
+        """Returns the path of the data positions in a snapshot. The file may not exist."""
+        return self._directory(name) / POSITIONS_FILE
 
     def put_back(self, name: SnapshotName, envelope: Envelope) -> None:
         """Links the files of a snapshot's record back into the store.
