@@ -23,7 +23,7 @@ from learner_client.config.settings import ClientSettings
 from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.data.leased_data import LeasedData
-from learner_client.data.position import Note
+from learner_client.data.record import Note
 from learner_client.model.checks import check_single_process
 from learner_client.model.deepspeed import check_single_engine
 from learner_client.model.inner_state import InnerState

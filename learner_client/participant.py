@@ -24,7 +24,9 @@ from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.failures import is_own_failure
 from learner_client.data.loaders import random_samplers
-from learner_client.data.position import DataPosition, Note, Reader, notes_of
+from learner_client.data.position import Arrival, DataPosition
+from learner_client.data.reader import Reader
+from learner_client.data.record import Note, notes_of
 from learner_client.model.checks import check_not_capturing
 from learner_client.model.parameters import Parameters
 from learner_client.model.transfers import Transfers
@@ -265,7 +267,7 @@ class Participant(ABC):
         for message in warnings:
             self._root.warn(Reason.DATA_NOT_RESUMED, message)
         self._probe.loaders = notes_of(self.local_step + 1, notes)
-        if self._probe.loaders is not None and not self._has_checked_leases:
+        if not self._has_checked_leases and self._position.num_passes is not None:
             self._check_leases()
         self._root.step(*step)
 
@@ -289,16 +291,16 @@ class Participant(ABC):
         it. The count begins at the sampler's own ``epoch``. This method does not split the data
         among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
-        After a restart, a loader continues where this learner stopped, if it begins that epoch as
-        it did before. Otherwise it starts at its first batch, with a warning. This applies only to
-        a learner with checkpoints or snapshots, unless the script has restored it.
+        After a restart, a loader with the same samples continues at the position of the data shard.
+        One with other samples begins at its first batch, and one that cannot be compared continues
+        by count, both with a warning. Nothing is skipped if the script has restored the learner.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
                 have the same length on all ranks.
             start: the number of batches to skip instead, counted over all epochs. A loader that
                 cannot skip by index loads and drops those of the current epoch, or all of them if
-                it has no length.
+                it has no length. In a branch, 0 discards only the parent's position.
             shuffle_seed: with the epoch, it determines the order of PyTorch's random samplers,
                 instead of their own or the global generator.
 
@@ -309,6 +311,33 @@ class Participant(ABC):
         """
         reader = self._position.add(loader, start, shuffle_seed)
         return Batches(self._position, reader, self._may_go_on, self._probe.on_batch)
+
+    def resume_loader(
+        self, loader: Iterable[T], *, batches_per_step: int = 1, start: int | None = None
+    ) -> Batches[T]:
+        """Like ``batches``, for a trainer that has its own epochs and decides when to stop.
+
+        It positions the loader at once, even if the script has restored itself. The result shows
+        that ``place``, gives one epoch at a time by ``rest_of_epoch``, and outlasts the run's end.
+
+        Args:
+            loader: the trainer's loader.
+            batches_per_step: the batches to skip for each earlier step, if there is no record.
+            start: as in ``batches``.
+
+        Raises:
+            UsageError: as ``batches``, and ``CONFIG_INVALID`` if ``batches_per_step`` is below 1.
+        """
+        _ = self._view
+        if batches_per_step < 1:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"batches_per_step is {batches_per_step}; at least 1"
+            )
+        reader = self._position.add(loader, start, None, batches_per_step)
+        self._check_reader(reader)
+        with self.paused():
+            self._position.begin(reader)
+        return Batches(self._position, reader, lambda _: True, lambda _: None)
 
     def _may_go_on(self, reader: Reader[T]) -> bool:
         """Whether a call of ``batches`` gives another batch. The first time, it seeks its place."""
@@ -327,10 +356,8 @@ class Participant(ABC):
         if view.finished or view.draining:
             return False
         if is_new:
-            may_resume = self._has_checkpoints and not self._restores_itself
             with self.paused():  # A stream may take long to reach its place.
-                may_resume &= view.settings.data_mode == "shards"
-                self._position.begin(reader, view.local_step, may_resume=may_resume)
+                self._position.begin(reader)
         return True
 
     def _check_reader(self, reader: Reader[T]) -> None:
@@ -355,7 +382,7 @@ class Participant(ABC):
         Args:
             base: the experiment's own seed. Each value gives other seeds.
         """
-        # A learner that takes over a shard under a new id begins at local step 0 again.
+        # With data leases, a new id of a branch begins at local step 0 again.
         text = f"{base} {self.shard} {self.rank_shard[0]} {self.local_step} {self.global_step}"
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
 
@@ -432,7 +459,7 @@ class Participant(ABC):
 
     @property
     def local_step(self) -> int:
-        """Inner steps of this learner id, across restarts. Use it to resume the data."""
+        """Inner steps on this learner's data shard, across restarts and branches."""
         return self._view.local_step
 
     @property
@@ -551,10 +578,7 @@ class Participant(ABC):
 
     def _begin(self, entered_at: float) -> None:
         try:
-            if (row := self._call("enter", lambda session: session.grant.loaders)) is not None:
-                local_step, starts, places = row
-                own = self._rank % len(starts)
-                self._position.load_note(local_step, Note(starts[own], places[own]))
+            self._load_position()
             warning = self._schedule.check_fit(self.settings)
             if warning and self._session is not None:
                 self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
@@ -564,6 +588,26 @@ class Participant(ABC):
             raise
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=entered_at)
+
+    def _load_position(self) -> None:
+        notes, run_uid, is_branch = self._call(
+            "enter", lambda x: (x.grant.loaders, x.grant.origin.run_uid, x.grant.is_branch)
+        )
+        arrival = Arrival(
+            local_step=self.local_step,
+            shard=self.shard,
+            share=self.rank_shard,
+            run_uid=run_uid,
+            is_branch=is_branch,
+            is_leased=self.settings.data_mode == "leases",
+            has_checkpoints=self._has_checkpoints,
+            restores_itself=self._restores_itself,
+        )
+        self._position.join(arrival)
+        if notes is not None:
+            local_step, starts, places = notes
+            own = self._rank % len(starts)
+            self._position.load_note(local_step, Note(starts[own], places[own]))
 
     def __exit__(
         self,

@@ -7,53 +7,18 @@ import itertools
 import operator
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data import loaders
+from learner_client.data import loaders, samples
 from learner_client.data.draws import GLOBAL, Draws, Generators
+from learner_client.data.record import EpochStart, Place
 
 T = TypeVar("T")
-
-_NUM_PROBES: Final = 3
-"""The first batch is loaded this often, to tell random augmentation from other data."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EpochStart:
-    """How a loader began an epoch. It serves to recognize the loader and to repeat the order.
-
-    Attributes:
-        loader: see `loaders.describe`.
-        seeds: the seeds of its generators, and the script's ``shuffle_seed``.
-        shuffle_seed: the one in force for this epoch.
-        draws: see `Draws.states`.
-        size: samples in the first batch.
-        indices: checksum of their indices, if the loader is indexed.
-        values: checksums of the first batch.
-        row: checksums of its first row.
-    """
-
-    loader: str
-    seeds: list[int | None]
-    shuffle_seed: int | None
-    draws: dict[str, str]
-    size: int
-    indices: int = 0
-    values: list[int] = field(default_factory=list)
-    row: list[int] = field(default_factory=list)
-
-
-class Place(NamedTuple):
-    """An epoch from 0, the samples given in it, and the batches given in all epochs."""
-
-    epoch: int = 0
-    num_samples: int = 0
-    num_batches: int = 0
 
 
 class Epochs(Generic[T]):
@@ -66,6 +31,8 @@ class Epochs(Generic[T]):
     Attributes:
         place: the place after the last batch.
         start: the beginning of that epoch; None before the first batch.
+        length: see `EpochStart`.
+        share: see `EpochStart`.
         is_approximate: whether it resumed with other random numbers than it had drawn before.
     """
 
@@ -76,7 +43,9 @@ class Epochs(Generic[T]):
         self.place = self._first = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
-        self._epoch_size = self._stated_epoch_size()
+        self.length = self._epoch_size = self._stated_epoch_size()
+        self.share = [0, 1]
+        self._is_epoch_over = False
         self._lent: dict[str, str] = {}
         self._shuffle_seed = shuffle_seed
         self._generators = Generators(loader)
@@ -91,21 +60,37 @@ class Epochs(Generic[T]):
     def __next__(self) -> T:
         """Returns the next batch. Raises ``CONFIG_INVALID`` if the loader is empty."""
         for _ in range(2):
-            if self._rest is None:
-                lent, self._lent = self._lent, {}
-                self._rest = self._begin(self._shuffle_seed, lent)
-            epoch, num_samples, num_batches = self.place
-            for batch, size in self._rest:
-                self.place = Place(epoch, num_samples + size, num_batches + 1)
-                return batch
-            if isinstance(self.loader, Iterator):
-                raise StopIteration
-            self._epoch_size = num_samples or self._epoch_size
-            self.place, self._rest = Place(epoch + 1, 0, num_batches), None
+            try:
+                return self.next_in_epoch()
+            except StopIteration:
+                if isinstance(self.loader, Iterator):
+                    raise
         raise UsageError(
             Reason.CONFIG_INVALID,
             "a pass over the loader gave no batch; check its data and drop_last",
         )
+
+    def next_in_epoch(self) -> T:
+        """Returns the next batch. Raises StopIteration once at the end of each epoch."""
+        if self._is_epoch_over:
+            self._is_epoch_over = False
+            self.place = Place(self.place.epoch + 1, 0, self.place.num_batches)
+        if self._rest is None:
+            lent, self._lent = self._lent, {}
+            self._rest = self._begin(self._shuffle_seed, lent)
+        epoch, num_samples, num_batches = self.place
+        for batch, size in self._rest:
+            self.place = Place(epoch, num_samples + size, num_batches + 1)
+            return batch
+        self._epoch_size = num_samples or self._epoch_size
+        self.end_epoch()
+        raise StopIteration
+
+    def end_epoch(self) -> None:
+        """Leaves out the rest of an epoch that has begun. The place stays until the next batch."""
+        if self._rest is not None and not isinstance(self.loader, Iterator):
+            self._is_epoch_over = True
+            self._rest = None
 
     @property
     def num_passes(self) -> float:
@@ -135,26 +120,36 @@ class Epochs(Generic[T]):
         length = 0 if isinstance(self.loader, Iterator) else loaders.length_of(self.loader)
         return divmod(num_batches, length) if length else (0, num_batches)
 
-    # -- resuming: `verify`, and then either `advance` or `give_up` ----------------------------
+    # -- resuming: `compare`, and then either `advance` or `give_up` ---------------------------
 
-    def verify(self, start: EpochStart, place: Place) -> bool:
-        """Begins the epoch of ``place`` as recorded, and returns whether it begins as it did."""
+    def can_reach(self, epoch: int) -> bool:
+        """False if the script has set a later epoch, or the loader has only one."""
+        is_single = isinstance(self.loader, Iterator)
+        return epoch == self._first.epoch if is_single else epoch >= self._first.epoch
+
+    def compare(self, start: EpochStart, place: Place, *, is_forced: bool = False) -> bool | None:
+        """Begins the epoch of ``place`` as recorded, and returns whether it has the same samples.
+
+        None means that they cannot be compared. With ``is_forced``, `advance` may follow whatever
+        the result.
+        """
         self._before_attempt = self._generators.states()
-        if place.epoch < self._first.epoch:  # The script has set a later one.
-            return False
         if self.is_indexed:
-            return self._seek(start, place)
+            return self._seek(start, place, is_forced=is_forced)
         if self._rest is None or place.epoch != self.place.epoch:
             self.place = Place(place.epoch)
-            self._rest = self._begin(start.shuffle_seed, start.draws)
+            self._rest = self._begin(start.shuffle_seed, start.draws, recorded=start.samples)
         if (now := self.start) is None:
             return False
-        if now.size != start.size:
-            return bool(start.row) and now.row == start.row
-        return bool(start.values) and now.values == start.values
+        is_same = samples.are_same(start.samples, [now.samples])
+        if is_same or (start.values and now.values == start.values):
+            return True
+        if now.size != start.size and (is_same is None or not samples.shows_samples(self.loader)):
+            return samples.are_same(start.row, [now.row]) or is_same
+        return False if start.values or now.values else is_same
 
     def give_up(self) -> None:
-        """Undoes `verify`. A stream goes on with its first epoch, which it may not repeat."""
+        """Undoes `compare`. A stream goes on with its first epoch, which it may not repeat."""
         if self.is_indexed or self.place.epoch != self._first.epoch:
             self._generators.load(self._before_attempt)
             self.rewind()
@@ -162,7 +157,7 @@ class Epochs(Generic[T]):
     def rewind(self) -> None:
         """Forgets the place, so that the loader is started again."""
         self.place, self.start, self._rest = self._first, None, None
-        self.is_approximate = False
+        self.is_approximate = self._is_epoch_over = False
 
     def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
         """Gives the loader a result of its ``state_dict``, which was taken at ``place``.
@@ -175,45 +170,53 @@ class Epochs(Generic[T]):
 
     def advance(self, start: EpochStart, place: Place) -> None:
         """Loads and drops the batches up to ``place``. An indexed loader is there already."""
-        first, size = self.place, self._batch_size()
+        first, size = self.place, self.batch_size
         with self._generators.sparing_global() as has_drawn, contextlib.suppress(StopIteration):
             while not self.is_indexed and (self.place[0], self.place[1] + size) <= place[:2]:
                 next(self)
             self.is_approximate |= has_drawn()
         self.place = self.place._replace(num_batches=max(first.num_batches, place.num_batches))
-        if self.place.epoch == place.epoch:
+        if self.start is None and self.place.epoch == place.epoch:  # It was given its state.
             self.start = replace(start, seeds=self.seeds)
 
-    def _seek(self, start: EpochStart, place: Place) -> bool:
+    def _seek(self, start: EpochStart, place: Place, *, is_forced: bool) -> bool | None:
         loader, sampler = self.loader, self._sampler()
         is_regrouped = type(loader.batch_sampler) is BatchSampler
-        is_batched = loader.batch_sampler is not None and not is_regrouped
+        is_batched = loaders.has_own_batches(loader)
+        draws = Draws(self._generators, start.draws)
         with self._generators.sparing_global(), self._shuffled(start.shuffle_seed, place.epoch):
             self._pass_epochs(place.epoch)
             source = sampler.sampler if is_regrouped else sampler
-            items, copy = itertools.tee(_begun(source, Draws(self._generators, start.draws)))
-            samples = itertools.chain.from_iterable(copy) if is_batched else copy
-            first = list(itertools.islice(samples, start.size))
-        del samples, copy  # Otherwise they would keep all skipped indices.
-        if loaders.checksum(first) != start.indices:
+            items, copy = itertools.tee(_begun(source, draws))
+            indices = itertools.chain.from_iterable(copy) if is_batched else copy
+            first = list(itertools.islice(indices, start.size))
+        del indices, copy  # Otherwise they would keep all skipped indices.
+        if not first or not (is_forced or loaders.checksum(first) == start.indices):
             return False
         with self._generators.sparing_global() as has_drawn:
             rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
             self.is_approximate = has_drawn()
-        probes = [first[0] if loader.batch_sampler is None else first] * _NUM_PROBES
+        probes = [first[0] if loader.batch_sampler is None else first] * samples.NUM_PROBES
         tap = _Tap(itertools.chain(probes, _grouped(rest, sampler) if is_regrouped else rest))
         # The workers' seed must not come from a generator that the script has already paid for it.
         seeds = torch.Generator(torch.get_default_device())
         seeds.manual_seed(hash((torch.initial_seed(), start.indices, *place)))
         with self._generators.sparing_global() as has_drawn:
-            with loaders.swapped(loader, generator=seeds):
+            with (
+                loaders.swapped(loader, generator=seeds),
+                samples.watching(loader, start.samples) as prints,
+            ):
                 self._rest = tap.load(loader)
-            loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, _NUM_PROBES)]
+            loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, len(probes))]
             # Such a data set draws from a generator of its own, which has begun again.
             self.is_approximate |= start.values == loaded[0] != loaded[1] and not has_drawn()
         self.place = place._replace(num_samples=num_skipped)
-        columns = zip(start.values, *loaded, strict=False)
-        return all(recorded == now[0] or len(set(now)) > 1 for recorded, *now in columns)
+        self.start = replace(
+            self._start_of(start.shuffle_seed, draws, first), values=loaded[0], samples=prints()[0]
+        )
+        if start.values and start.values == loaded[0]:
+            return True
+        return samples.judge(start.samples, prints(), samples.are_same(start.values, loaded))
 
     def _pass_epochs(self, epoch: int) -> None:
         """Sets the epoch. A sampler that counts by itself runs through the earlier ones."""
@@ -227,7 +230,11 @@ class Epochs(Generic[T]):
     # -- one epoch -----------------------------------------------------------------------------
 
     def _begin(
-        self, shuffle_seed: int | None, known: Mapping[str, str], num_skipped: int = 0
+        self,
+        shuffle_seed: int | None,
+        known: Mapping[str, str],
+        num_skipped: int = 0,
+        recorded: samples.Prints | None = None,
     ) -> Iterator[tuple[T, int]]:
         """Starts the current epoch, records how it begins, and returns its batches."""
         epoch, num_samples, num_batches = self.place
@@ -236,24 +243,40 @@ class Epochs(Generic[T]):
         tap = _Tap(self._sampler() if self.is_indexed else (), draws, num_skipped)
         watching = contextlib.nullcontext() if self.is_indexed else draws.watching()
         with self._shuffled(shuffle_seed, epoch), watching:
-            rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
+            with samples.watching(self.loader, recorded or []) as prints:
+                rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
             # A script may catch the error of a bad sample and go on, even in the first batch.
             self._rest, self.start = rest, self.start if num_samples else None
             head = list(itertools.islice(rest, 1))
         if head and not num_samples:  # A loader that was given its state begins in mid-epoch.
-            batch, size = (None, 0) if num_skipped else head[0]
-            self.start = EpochStart(
-                loader=self.description,
-                seeds=self.seeds,
-                shuffle_seed=shuffle_seed,
-                draws=draws.states,
-                size=len(tap.first) or size,
-                indices=loaders.checksum(tap.first),
-                values=loaders.checksums(batch),
-                row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
-            )
+            self.start = self._start_of(shuffle_seed, draws, tap.first)
+            if not num_skipped:
+                batch, size = head[0]
+                is_shown = samples.shows_samples(self.loader)
+                self.start = replace(
+                    self.start,
+                    size=len(tap.first) or size,
+                    values=loaders.checksums(batch),
+                    row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
+                    samples=prints()[0] if is_shown else samples.prints_of([batch], recorded or []),
+                )
         self.place = Place(epoch, num_samples + tap.num_skipped_samples, num_batches + num_skipped)
         return itertools.chain(iter(head), rest)
+
+    def _start_of(self, shuffle_seed: int | None, draws: Draws, indices: list[Any]) -> EpochStart:
+        """Describes the beginning of an epoch, apart from the contents of its first batch."""
+        return EpochStart(
+            loader=self.description,
+            seeds=self.seeds,
+            shuffle_seed=shuffle_seed,
+            draws=draws.states,
+            size=len(indices),
+            indices=loaders.checksum(indices),
+            share=self.share,
+            length=self.length,
+            batch_size=self.batch_size,
+            global_seed=torch.initial_seed(),
+        )
 
     @property
     def is_shuffled_globally(self) -> bool:
@@ -273,13 +296,13 @@ class Epochs(Generic[T]):
         return getattr(self.loader, _sampler_name(self.loader))
 
     def _sized(self, batches: Iterator[T]) -> Iterator[tuple[T, int]]:
-        return zip(batches, iter(self._batch_size, None), strict=False)
+        return zip(batches, iter(lambda: self.batch_size, None), strict=False)
 
     def _stated_epoch_size(self) -> int:
         """Returns the `Place.num_samples` of a whole epoch, or 0 if the loader does not show it."""
         loader = self.loader
         if not isinstance(loader, DataLoader):
-            return loaders.length_of(loader) * self._batch_size()
+            return loaders.length_of(loader) * self.batch_size
         # The length of a batch sampler may cost a pass, and that of a loader turns on warnings.
         if isinstance(loader.dataset, IterableDataset):
             return loaders.length_of(loader.dataset)
@@ -287,8 +310,9 @@ class Epochs(Generic[T]):
             return loaders.length_of(getattr(loader.batch_sampler, "sampler", loader.sampler))
         return 0
 
-    def _batch_size(self) -> int:
-        """Returns the samples per batch that the loader states, or else 1."""
+    @property
+    def batch_size(self) -> int:
+        """The samples per batch that the loader states, or else 1."""
         size = getattr(self.loader, "batch_size", None)
         return size if isinstance(size, int) and size > 0 else 1
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch.utils.data import (
+    BatchSampler,
     DataLoader,
     IterableDataset,
     RandomSampler,
@@ -70,6 +71,12 @@ def is_indexed(loader: object) -> bool:
     )
 
 
+def has_own_batches(loader: object) -> bool:
+    """Whether it has a batch sampler that does more than group the indices of a sampler."""
+    sampler = getattr(loader, "batch_sampler", None)
+    return sampler is not None and type(sampler) is not BatchSampler
+
+
 def follows_local_step(loader: object) -> bool:
     """Whether the loader reads from one of this library's sources, which resume by themselves."""
     parts = (x for part in parts_of(loader) for x in parts_of(part))
@@ -106,11 +113,16 @@ def swapped(owner: object, **values: object) -> Iterator[None]:
         vars(owner).update(own)
 
 
-def values_in(batch: object, depth: int = 0) -> Iterator[object]:
-    """Yields the tensors, arrays, numbers and strings in a batch's containers."""
+def values_in(batch: object, depth: int = 0, *, as_arrays: bool = False) -> Iterator[object]:
+    """Yields the tensors, arrays, numbers and strings in a batch's containers.
+
+    With ``as_arrays``, a list of token ids is one value, and so is an image.
+    """
     parts: Any = ()
     if isinstance(batch, torch.Tensor | np.ndarray | np.number | int | float | str | bytes):
         yield batch
+    elif as_arrays and _is_array(batch):
+        yield np.asarray(batch)
     elif isinstance(batch, tuple | list):
         parts = batch[:MAX_VALUES]
     elif isinstance(batch, Mapping):
@@ -119,7 +131,13 @@ def values_in(batch: object, depth: int = 0) -> Iterator[object]:
         parts = (getattr(batch, field.name) for field in dataclasses.fields(batch))
     if depth < _MAX_DEPTH:
         for part in parts:
-            yield from values_in(part, depth + 1)
+            yield from values_in(part, depth + 1, as_arrays=as_arrays)
+
+
+def _is_array(value: object) -> bool:
+    if isinstance(value, list):
+        return all(type(x) is int for x in value)
+    return hasattr(type(value), "__array_interface__")
 
 
 def thinned(tensor: torch.Tensor) -> torch.Tensor:

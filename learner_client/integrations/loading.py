@@ -5,6 +5,7 @@ Neither torchdata nor ``datasets`` is imported. Both find ``state_dict`` by name
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ from torch.utils.data import IterableDataset, Sampler, get_worker_info
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner
 from learner_client.data.order import SampleOrder
+from learner_client.data.record import Tally
 from learner_client.integrations.callback import LearnerCallback
 
 if TYPE_CHECKING:
@@ -22,19 +24,19 @@ if TYPE_CHECKING:
 
 
 class _Place(NamedTuple):
-    """The shard that a process reads, the number of shards, and the inner steps taken so far."""
+    """The shard that a process reads, the number of shards, and the samples that it has given."""
 
     shard: int
     num_shards: int
-    local_step: int
+    num_trained: int
 
 
 class FleetBatchSampler(Sampler[list[int]]):
     """A ``batch_sampler`` that yields indices from the learner's data leases or shard.
 
     Every epoch is shuffled, and no two learners or ranks get the same sample in an epoch. A shard
-    repeats forever, and resumes from a loaded state or else from the local step. Leased data ends
-    with the run and has no position to save, because the synchronizer leases unmerged samples
+    repeats forever, and resumes from a loaded state or else from the shard's position. Leased data
+    ends with the run and has no position to save, because the synchronizer leases unmerged samples
     again.
 
     Args:
@@ -96,12 +98,13 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def _sharded(self) -> Iterator[list[int]]:
         order = functools.lru_cache(maxsize=1)(SampleOrder)
-        while True:
-            place = _place_of(self._learner)  # A new leader may assign a different shard.
+        name = f"FleetBatchSampler of {self._length} with seed {self._seed}"
+        while True:  # A new leader may assign a different shard.
+            place = _place_of(self._learner, name, self._samples_per_step)
             _check_enough(self._length, "samples", place)
             own = range(place.shard, self._length, place.num_shards)
             if self._position is None:
-                self._position = place.local_step * self._samples_per_step
+                self._position = place.num_trained
             spots = [divmod(self._position + i, len(own)) for i in range(self._batch_size)]
             self._position += self._batch_size
             self._learner.record_epochs(self._position / len(own))
@@ -111,8 +114,8 @@ class FleetBatchSampler(Sampler[list[int]]):
 class ShardedStream(IterableDataset[Any]):
     """Streams a learner's share of the files of a ``datasets.IterableDataset``, repeatedly.
 
-    It resumes from a loaded state. Without one, it reads and drops the samples that this learner id
-    trained on before a restart. Loader workers each drop an equal share.
+    It resumes from a loaded state. Without one, it reads and drops the samples that its shard has
+    given before a restart. Loader workers each drop an equal share.
 
     Args:
         source: the whole unshuffled data set, with at least one file per learner and rank.
@@ -154,19 +157,21 @@ class ShardedStream(IterableDataset[Any]):
         self._shuffle_buffer = shuffle_buffer
         self._pass: datasets.IterableDataset | None = None
         self._loaded: dict[str, Any] = {}
+        with contextlib.suppress(UsageError):  # The learner may not have joined yet.
+            self._place()  # A forked worker cannot add this stream to the record.
 
     def __iter__(self) -> Iterator[Any]:
-        place, worker = _place_of(self._reader), get_worker_info()
+        place, worker = self._place(), get_worker_info()
         _check_enough(self._source.num_shards, "files", place)
         loaded, self._loaded = self._loaded, {}
-        num_trained = 0 if loaded else place.local_step * self._samples_per_step
+        num_trained = 0 if loaded else place.num_trained
         if worker is not None:  # Workers beyond the number of files get no data.
             num_trained //= min(worker.num_workers, self._files(place).num_shards)
         yield from itertools.islice(self._passes(place, loaded), num_trained, None)
 
     def __getstate__(self) -> dict[str, Any]:
         """Replaces the learner with its position, because threads cannot go to a spawned worker."""
-        return vars(self) | {"_reader": _place_of(self._reader), "_pass": None}
+        return vars(self) | {"_reader": self._place(), "_pass": None}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the epoch, file and position, in the format of ``datasets``."""
@@ -175,6 +180,12 @@ class ShardedStream(IterableDataset[Any]):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next iteration resume from the position that `state_dict` returned."""
         self._loaded, self._pass = dict(state), None
+
+    def _place(self) -> _Place:
+        if isinstance(self._reader, _Place):
+            return self._reader
+        name = f"ShardedStream of {self._source.num_shards} files"
+        return _place_of(self._reader, name, self._samples_per_step)
 
     def _files(self, place: _Place) -> datasets.IterableDataset:
         # Strided, so that islands of different sizes do not overlap.
@@ -207,9 +218,7 @@ def check_data_length(learner: Learner | Island, length: int) -> None:
         )
 
 
-def _place_of(reader: Learner | Island | LearnerCallback | _Place) -> _Place:
-    if isinstance(reader, _Place):
-        return reader
+def _place_of(reader: Learner | Island | LearnerCallback, source: str, per_step: int) -> _Place:
     learner = reader.learner if isinstance(reader, LearnerCallback) else reader
     if learner.settings.data_mode == "leases":
         raise UsageError(
@@ -217,9 +226,10 @@ def _place_of(reader: Learner | Island | LearnerCallback | _Place) -> _Place:
             "a stream has no indices to lease; serve data_mode = shards, or use FleetBatchSampler",
         )
     is_split_later = isinstance(reader, LearnerCallback) and reader.splits_batches
-    if isinstance(learner, Island) and not is_split_later:
-        return _Place(*learner.rank_shard, learner.local_step)
-    return _Place(learner.shard, learner.settings.num_learners, learner.local_step)
+    whole = learner.shard, learner.settings.num_learners
+    index, count = whole if is_split_later else learner.rank_shard
+    tally = Tally(source, per_step, count)
+    return _Place(index, count, learner._position.samples_before(tally, learner.local_step))
 
 
 def _check_enough(number: int, what: str, place: _Place) -> None:

@@ -20,7 +20,7 @@ from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.core.connection import State
-from learner_client.data.position import Note
+from learner_client.data.record import Note
 from learner_client.island.calls import Calls
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData

@@ -24,7 +24,7 @@ class LearnerStatus:
         address: address of the current synchronizer. Empty with a custom transport.
         term: the leader's term at the last join, or 0 before the first.
         global_step: global step of the newest applied update.
-        local_step: inner steps of this learner id, across restarts.
+        local_step: inner steps on this learner's data shard, across restarts.
         num_updates: updates received and verified.
         num_digest_mismatches: updates rejected because their digest did not match.
         pushes: number of pushes by outcome: ``ACCEPTED`` or a reason code.

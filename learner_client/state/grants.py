@@ -49,7 +49,8 @@ class Grant:
         max_parts: the most parts in which an island may send one range of them.
         accepts_warnings: whether the synchronizer reads warnings on the report stream.
         origin: the run's identity and history.
-        loaders: the last record of its loaders that this learner id reported to this leader.
+        loaders: the position of its data shard.
+        is_branch: whether the run began at a snapshot of another.
     """
 
     incarnation: Incarnation
@@ -68,3 +69,4 @@ class Grant:
     accepts_warnings: bool = False
     origin: Origin = field(default_factory=Origin)
     loaders: LoaderNotes | None = None
+    is_branch: bool = False

@@ -1,12 +1,14 @@
-"""The iterator that ``batches`` returns."""
+"""The iterator that ``batches`` and ``resume_loader`` return."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, TypeVar
 
 from decoupled_diloco.errors import UsageError
-from learner_client.data.position import DataPosition, Reader
+from learner_client.data.position import DataPosition
+from learner_client.data.reader import Reader
+from learner_client.data.record import Place
 
 T = TypeVar("T")
 
@@ -45,6 +47,39 @@ class Batches(Generator[T, None, None]):
             raise StopIteration from None
         self._on_batch(batch)
         return batch
+
+    def rest_of_epoch(self) -> Iterator[T]:
+        """Yields the batches up to the end of the current epoch. A further call begins the next."""
+        while self._may_go_on(self._reader) and not self._reader.is_closed:
+            try:
+                batch = self._position.next_batch(self._reader, within_epoch=True)
+            except StopIteration:
+                return
+            self._on_batch(batch)
+            yield batch
+
+    def end_epoch(self) -> None:
+        """Leaves out the rest of the current epoch, if it has begun. Idempotent."""
+        self._reader.epochs.end_epoch()
+
+    @property
+    def place(self) -> Place:
+        """The place after the last batch that was given or skipped."""
+        return self._reader.epochs.place
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the loader continues where an earlier process was, without a ``start``."""
+        return self._reader.match is not None
+
+    @property
+    def num_ahead(self) -> int:
+        """Batches that are fetched but not trained. A prefetching loop sets it before a step."""
+        return self._reader.num_ahead
+
+    @num_ahead.setter
+    def num_ahead(self, count: int) -> None:
+        self._reader.num_ahead = count
 
     def throw(self, error: Any, *_: object) -> T:  # noqa: ANN401 - a class or an instance
         """Ends the iteration, and raises the error."""

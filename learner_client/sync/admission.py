@@ -265,6 +265,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         accepts_warnings=response.accepts_warnings,
         origin=_origin_from(response.origin),
         loaders=notes_from(response.loaders),
+        is_branch=bool(response.origin.ancestor_uids),
     )
 
 

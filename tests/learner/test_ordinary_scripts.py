@@ -1,9 +1,10 @@
-"""A generated script sees the same with a learner as without one, also across a stop or a kill."""
+"""A generated script sees the same with a learner as without one, across restarts and branches."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import os
 import shutil
@@ -13,10 +14,13 @@ import sys
 import pytest
 
 from benchmarks.harness.polling import until
+from synchronizer_server.node.branch import branch_stores
+from synchronizer_server.node.restore import complete_snapshots, restore_store
 from tests.support.learner import ordinary_scripts as scripts
 from tests.support.learner.learner_kit import make_settings
 from tests.support.learner.ordinary_scripts import NUM_STEPS, ORDERS, Learner, Plain, Recipe
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.synchronizer.shard_kit import running
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.asyncio
@@ -37,11 +41,12 @@ class Killed(Exception):  # noqa: N818
 class Launcher:
     """Starts a script with the variables that ``diloco run`` sets."""
 
-    def __init__(self, fleet, folder):
+    def __init__(self, fleet, folder, name="a"):
         self.fleet, self.rows = fleet, []
+        self.name = name
         self.variables = {
             "DILOCO_ADDRESS": fleet.address,
-            "DILOCO_LEARNER_ID": "a",
+            "DILOCO_LEARNER_ID": name,
             "DILOCO_CHECKPOINTS": str(folder / "checkpoints"),
             "DILOCO_JOURNAL": str(folder / "journal.jsonl"),
         }
@@ -51,12 +56,16 @@ class Launcher:
 
     async def reported(self, step):
         await until(
-            lambda: getattr(self.fleet.engine.core.state.roster.find("a"), "local_step", 0) >= step,
+            lambda: (
+                getattr(self.fleet.engine.core.state.roster.find(self.name), "local_step", 0)
+                >= step
+            ),
             timeout_s=100,
         )
 
-    async def run(self, recipe, stop_at=None, kill_at=None):
+    async def run(self, recipe, stop_at=None, kill_at=None, each_step=lambda _: None):
         def after_step(learner):
+            each_step(learner)
             if learner.local_step == kill_at:
                 asyncio.run(self.reported(kill_at))
                 raise Killed
@@ -126,6 +135,79 @@ async def test_a_killed_script_continues_its_data(tmp_path, seed):
         plainly(recipe),
         but=["weights", "random"] if recipe.order == "own position" else ["weights"],
     )
+
+
+@contextlib.asynccontextmanager
+async def stored_run(folder, run_id="main", name="a", num_learners=1, **changes):
+    """Starts a synchronizer on its store, and a launcher that has no files of earlier ones."""
+    settings = make_settings(
+        run_id=run_id, num_learners=num_learners, quorum=1, startup_wait_s=0.0, **changes
+    )
+    shutil.rmtree(folder / "checkpoints", ignore_errors=True)
+    async with running(folder / run_id, 1, settings, snapshots=folder / f"of-{run_id}") as fleet:
+        yield Launcher(fleet, folder, name)
+
+
+async def run_past_a_snapshot(folder, recipe):
+    """Trains for 40 steps, with one snapshot after about 20."""
+    loop = asyncio.get_running_loop()
+    async with stored_run(folder) as launcher:
+        snapshots = launcher.fleet.engine.snapshots
+
+        def each_step(learner):
+            if learner.local_step == 20:
+                asyncio.run(launcher.reported(20))
+                asyncio.run_coroutine_threadsafe(snapshots.take("once"), loop)
+            if learner.local_step >= 20 and snapshots.complete is None:
+                learner.wait_synced(
+                    0.1 * (learner.local_step - 19), global_step=learner.global_step + 1
+                )
+
+        await launcher.run(recipe, kill_at=40, each_step=each_step)
+        await until(lambda: complete_snapshots(folder / "of-main"))
+
+
+@seeds(40, "stream", num_rounds=1)
+async def test_data_continues_after_a_stop_of_the_fleet_that_costs_the_learners_disk(
+    tmp_path, seed
+):
+    recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False, warms_up=True)
+    rows = []
+    for kill_at in (11, 37, None):
+        async with stored_run(tmp_path) as launcher:
+            await launcher.run(recipe, kill_at=kill_at)
+        rows += launcher.rows
+    assert_same(rows, plainly(recipe), ["weights"] + ["random"] * (recipe.order == "own position"))
+
+
+@seeds(50, "shuffled", num_rounds=1)
+async def test_a_branch_under_another_id_and_a_restore_continue_at_the_snapshot(tmp_path, seed):
+    recipe = Recipe.drawn(seed, reseeds=True, is_noisy=False)
+    await run_past_a_snapshot(tmp_path, recipe)
+    source = tmp_path / "of-main"
+    branch_stores([tmp_path / "cool"], "cool", tmp_path / "of-cool", source=source, choice="latest")
+    restore_store(tmp_path / "main", "main", source, "latest")
+    for run_id, name in (("cool", "b"), ("main", "a")):
+        async with stored_run(tmp_path, run_id, name) as launcher:
+            await launcher.run(recipe)
+        first = launcher.rows[0]["step"]
+        assert 20 < first < 40
+        assert_same(launcher.rows, plainly(recipe)[first - 1 :], but=["weights", "random"])
+
+
+@pytest.mark.parametrize("order", ["stream", *for_release("generator", "distributed", "stateful")])
+async def test_a_larger_branch_begins_new_data_and_resumes_in_it(tmp_path, caplog, order):
+    recipe = Recipe.drawn(ORDERS.index(order), is_noisy=False, is_staged=False, skips_steps=False)
+    await run_past_a_snapshot(tmp_path, recipe)
+    source = tmp_path / "of-main"
+    branch_stores([tmp_path / "tune"], "tune", tmp_path / "of-tune", source=source, choice="latest")
+    recipe = dataclasses.replace(recipe, first=7000)
+    async with stored_run(tmp_path, "tune", num_learners=2) as launcher:
+        for kill_at in (48, None):
+            await launcher.run(recipe, kill_at=kill_at)
+    taken = [x["batches"] for x in launcher.rows[:-1]]
+    assert taken == [x["batches"] for x in plainly(recipe)[: len(taken)]] != []
+    assert caplog.text.count("fleet: DATA_REPLAYED") == 1
 
 
 @pytest.mark.integration

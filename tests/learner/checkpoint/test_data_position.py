@@ -1,4 +1,4 @@
-"""A loader is skipped only if it is verifiably the one of the record."""
+"""The same samples continue, other samples begin anew, and all else continues by count."""
 
 from __future__ import annotations
 
@@ -18,23 +18,26 @@ from torch.utils.data import (
 )
 
 from learner_client import UsageError
-from learner_client.data.position import DataPosition
-from tests.support.learner.learner_kit import alone, make_model
+from learner_client.data.position import Arrival, DataPosition
+from learner_client.integrations.loading import FleetBatchSampler
+from tests.support.learner.learner_kit import alone, descend, make_model
 from tests.support.messages import mentions
 
 
 class Process:
     """Calls a `DataPosition` as a learner does. It starts from the checkpoint of an earlier one."""
 
-    def __init__(self, earlier=None):
+    def __init__(self, earlier=None, **arrival):
         self.position, self.local_step, self.warnings = DataPosition(), 0, []
         if earlier is not None:
             self.local_step = earlier.local_step
             self.position.load_state_dict(earlier.position.state_dict())
+        self.local_step = arrival.setdefault("local_step", self.local_step)
+        self.position.join(Arrival(**arrival))
 
     def batches(self, loader, start=None):
         def read(reader):
-            self.position.begin(reader, self.local_step, may_resume=True)
+            self.position.begin(reader)
             try:
                 while True:
                     yield self.position.next_batch(reader)
@@ -59,11 +62,18 @@ def trained(*loaders, num_steps=5):
 
 
 def samples_of(process, loader, num_steps, start=None):
-    return torch.cat(process.train(process.batches(loader, start), num_steps)).tolist()
+    return torch.cat(process.train(process.batches(loader, start), num_steps)).long().tolist()
 
 
 def seeded(seed):
     return DataLoader(range(100), 4, shuffle=True, generator=torch.Generator().manual_seed(seed))
+
+
+def masked(data):
+    """Like a masked language model's loader, whose batches are random."""
+    return DataLoader(
+        data, 4, collate_fn=lambda x: torch.tensor(x) + random.SystemRandom().random() / 2
+    )
 
 
 class Stream(IterableDataset):
@@ -107,14 +117,16 @@ def test_a_stream_continues_with_another_batch_size():
         (DataLoader(range(100), 4), lambda: DataLoader(Subset(range(100), range(20, 100)), 4)),
         (DataLoader(range(100), 4), lambda: DataLoader(range(100), 4, sampler=range(99, -1, -1))),
         (DataLoader(Stream(), 4), lambda: DataLoader(Stream(20), 4)),
-        (seeded(1), lambda: seeded(2)),
+        (masked(range(100)), lambda: masked(range(100, 200))),
     ],
-    ids=["other data", "own subset", "own sampler", "own stream position", "another seed"],
+    ids=["other data", "own subset", "own sampler", "own stream position", "random masks"],
 )
 @pytest.mark.parametrize("num_steps", [5, 30])
 def test_another_loader_begins_as_it_would_and_warns(before, make_after, num_steps):
     again = Process(trained(before, num_steps=num_steps))
-    assert samples_of(again, make_after(), 3) == torch.cat([*islice(make_after(), 3)]).tolist()
+    assert (
+        samples_of(again, make_after(), 3) == torch.cat([*islice(make_after(), 3)]).long().tolist()
+    )
     [warning] = again.warnings
     assert mentions(warning, f"after {num_steps} batches", "start=0", "start=learner.local_step")
 
@@ -237,9 +249,179 @@ def test_a_start_from_the_script_gets_the_recorded_order():
 
 
 def test_a_position_of_0_3_0_finishes_its_epoch_in_the_order_of_that_release():
-    process = Process()
-    process.local_step = 27
+    process = Process(local_step=27)
     process.position.load_state_dict({"seed": 77, "epoch": 1, "batches": 27, "local_step": 27})
     order = torch.randperm(100, generator=torch.Generator().manual_seed(hash((77, 1)))).tolist()
     assert samples_of(process, DataLoader(range(100), 4, shuffle=True), 3) == order[8:20]
     assert samples_of(Process(process), DataLoader(range(100), 4, shuffle=True), 20) == order[20:]
+
+
+def test_another_seed_finishes_the_epoch_in_its_recorded_order():
+    first = Process()
+    seen = samples_of(first, seeded(1), 5)
+    seen += samples_of(second := Process(first), seeded(2), 5)
+    seen += samples_of(third := Process(second), seeded(3), 15)
+    assert sorted(seen) == list(range(100))
+    assert samples_of(Process(third), seeded(4), 1) == next(iter(seeded(4))).tolist()
+
+
+ROWS = torch.arange(100)[:, None] + torch.arange(50)
+
+
+class Rows(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def cut(length):
+    return {"collate_fn": lambda rows: torch.stack(rows)[:, :length]}
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: DataLoader(ROWS, 4, **cut(n)),
+        lambda n: DataLoader(ROWS, 4, num_workers=2, **cut(40 - n)),
+        lambda n: DataLoader(Rows(ROWS), 4, num_workers=1, **cut(n)),
+        lambda n: DataLoader(ROWS[:, :n], 4),
+        lambda n: DataLoader(Rows(ROWS[:, :n].tolist()), 4, collate_fn=torch.tensor),
+        lambda n: (x[:, :n] for x in ROWS.split(4)),
+        lambda n: DataLoader(ROWS if n == 8 else list(ROWS), 4),
+    ],
+    ids=["collation", "workers", "stream", "data set", "token lists", "generator", "other class"],
+)
+def test_the_same_samples_continue_in_another_form(make):
+    again = Process(trained(make(8)))
+    [batch] = again.train(again.batches(make(16)), 1)
+    assert (batch[0, 0], again.warnings) == (20, [])
+
+
+def test_a_flip_that_the_probes_miss_is_not_taken_for_other_data():
+    class Flipped(Dataset):
+        def __len__(self):
+            return 100
+
+        def __getitem__(self, index):
+            return index, draw.randrange(2)
+
+    draw = random.Random(0)
+    for _ in range(20):
+        again = Process(trained(DataLoader(Flipped(), 16)))
+        assert next(again.batches(DataLoader(Flipped(), 16)))[0][0] == 80
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "why"),
+    [
+        (range(100), range(150), "grown"),
+        ([{x} for x in range(100)], [{x} for x in range(100)], "cannot be compared"),
+        (None, range(100), "no record"),
+    ],
+)
+def test_data_that_is_not_known_to_be_other_continues_by_count_and_warns(before, after, why):
+    again = Process(before and trained(before), local_step=5)
+    assert again.train(again.batches(after), 1) == [after[5]]
+    [warning] = again.warnings
+    assert mentions(warning, "by count", why)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda i, n: DataLoader(range(192)[i::n], 12 // n),
+        lambda i, n: DataLoader(range(192), 12 // n, sampler=DistributedSampler(range(192), n, i)),
+        lambda i, n: DataLoader(Rows(range(192)[i::n]), 12 // n),
+        lambda i, n: torch.arange(192)[i::n].split(12 // n),
+        lambda i, n: DataLoader(range(192), 12, collate_fn=lambda x: torch.tensor(x[i::n])),
+    ],
+    ids=["strided", "distributed", "stream", "list", "global batches"],
+)
+def test_a_resized_island_takes_the_global_batches_of_an_undisturbed_one(make):
+    def global_batches(sizes):
+        ranks = [None]
+        for size in sizes:
+            ranks = [Process(ranks[i % len(ranks)], share=(i, size)) for i in range(size)]
+            parts = [
+                x.train(x.batches(make(i, size)), 30 // len(sizes)) for i, x in enumerate(ranks)
+            ]
+            yield from (sorted(torch.cat(step).tolist()) for step in zip(*parts, strict=True))
+            warned.append(bool(ranks[0].warnings))
+
+    warned = []
+    assert list(global_batches([2, 4, 4, 3, 1])) == list(global_batches([2]))
+    assert warned[:5] == [False, True, False, True, True]
+
+
+def test_a_script_that_positions_a_resized_island_is_left_alone():
+    again = Process(trained(DataLoader(range(100), 4)), share=(0, 2))
+    assert samples_of(again, DataLoader(range(20, 100, 2), 2), 1) == [20, 22]
+
+
+def test_the_steps_after_the_record_are_skipped_too():
+    first = Process()
+    first.train(zip(*[first.batches(range(100))] * 3, strict=True), 5)
+    assert next(Process(first, local_step=9).batches(range(100))) == 27
+
+
+def test_a_script_that_skips_to_its_own_older_checkpoint_leaves_nothing_out():
+    again = Process(trained(range(1000), num_steps=130), has_checkpoints=False)
+    assert again.train(islice(again.batches(range(1000)), 100, None), 3)[1:] == [130, 131]
+    assert mentions(again.warnings[0], "skips data by itself")
+
+
+@pytest.mark.parametrize("data", [range(100), range(500, 600)])
+def test_start_0_in_a_branch_discards_only_the_position_of_the_parent(data):
+    branch = Process(trained(range(100), num_steps=30), run_uid="b", is_branch=True)
+    assert branch.train(branch.batches(data, 0), 3) == list(data[:3])
+    again = Process(branch, run_uid="b", is_branch=True)
+    assert again.train(again.batches(data, 0), 1) == [data[3]]
+    assert branch.warnings == again.warnings == []
+
+
+def test_start_0_outside_a_branch_is_obeyed_with_a_warning():
+    again = Process(trained(range(100), num_steps=30))
+    assert again.train(again.batches(range(100), 0), 1) == [0]
+    assert mentions(again.warnings[0], "repeats data")
+
+
+def test_a_smaller_branch_begins_a_new_stream_at_its_start():
+    parent = Process(share=(0, 2))
+    samples_of(parent, DataLoader(Stream(), 4), 5)
+    branch = Process(parent, run_uid="b", is_branch=True)
+    assert samples_of(branch, DataLoader(Stream(50), 2), 1) == [50, 51]
+
+
+@contextlib.contextmanager
+def started(folder):
+    model = make_model()
+    optimizer = torch.optim.AdamW(model.parameters())
+    with alone(model, optimizer, checkpoints=folder) as learner:
+        yield learner, lambda: descend(model, optimizer)
+
+
+def test_a_trainer_gets_its_epochs_and_prefetched_batches_again(tmp_path):
+    with started(tmp_path) as (learner, step):
+        batches = learner.resume_loader(range(5))
+        assert (list(batches.rest_of_epoch()), batches.is_resumed) == ([0, 1, 2, 3, 4], False)
+        assert list(islice(batches.rest_of_epoch(), 3)) == [0, 1, 2]
+        batches.num_ahead = 1
+        step()
+    with started(tmp_path) as (learner, _):
+        batches = learner.resume_loader(range(5))
+        assert (batches.place, batches.is_resumed, next(batches)) == ((1, 2, 7), True, 2)
+        batches.end_epoch()
+        assert (next(batches), batches.place.epoch) == (0, 2)
+
+
+def test_the_fleet_sampler_continues_with_another_batch_size(tmp_path):
+    seen = []
+    for batch_size in (4, 2, 2, 8, 4):
+        with started(tmp_path) as (learner, step):
+            index, count = learner.rank_shard
+            for batch in islice(FleetBatchSampler(learner, 60 * count, batch_size), 3):
+                seen += batch
+                step()
+    assert sorted(seen) == list(range(index, 60 * count, count))

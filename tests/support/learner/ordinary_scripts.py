@@ -48,6 +48,10 @@ class Recipe:
     reseeds: bool = False
     """Seeds the global generators at each step, which makes a kill as exact as a stop."""
     workers: str = ""
+    warms_up: bool = False
+    """Collates longer rows as the steps go by."""
+    first: int = 0
+    """The number of its first sample."""
 
     @classmethod
     def drawn(cls, seed, **changes):
@@ -184,6 +188,11 @@ def make_loader(recipe, first, step):
     return data.DataLoader(samples, 4, **options[recipe.order], **workers)
 
 
+def lengthened(samples, step):
+    numbers, noise, blocked = data.default_collate(samples)
+    return numbers, noise, blocked.repeat(1 + step // 4)
+
+
 def seed_all(seed):
     torch.default_generator.manual_seed(seed)  # torch.manual_seed formats a stack trace.
     random.seed(seed)
@@ -229,8 +238,11 @@ def script(recipe, learner_class, log, after_step=lambda _: None):
         for stage, end in enumerate([STAGE_STEPS, NUM_STEPS] if recipe.is_staged else [NUM_STEPS]):
             if learner.local_step >= end:
                 continue
-            firsts = [1000 * stage, 1000 * stage + 500][: 1 + recipe.is_paired]
+            firsts = [recipe.first + 1000 * stage + x for x in (0, 500)][: 1 + recipe.is_paired]
             loaders = [make_loader(recipe, first, learner.local_step) for first in firsts]
+            for loader in loaders:
+                if recipe.warms_up and isinstance(loader, data.DataLoader):
+                    loader.collate_fn = lambda samples: lengthened(samples, learner.local_step)
             for taken in steps(recipe, learner, model, optimizer, loaders):
                 log(observe(recipe, learner, model, loaders) | {"batches": taken})
                 if after_step(learner):
