@@ -56,6 +56,15 @@ def test_shards_count_together_for_a_memory_limit_and_replicas_once(
     assert found == [["MEMORY_TOO_SMALL"] * is_short, [], [], []]
 
 
+def test_data_continues_with_another_number_of_data_parallel_ranks(job, tmp_path):
+    def global_batches(name, num_shares, num_steps):
+        ranks = job.run(cases.read_data, f"{tmp_path}/{name}", num_shares, num_steps)
+        return [set().union(*step) for step in zip(*ranks, strict=True)]
+
+    parts = [x for num_shares in (2, 4, 1) for x in global_batches("parts", num_shares, 3)]
+    assert parts == global_batches("whole", 2, 9)
+
+
 def test_state_returns_with_its_own_placements(job):
     assert job.run(cases.restore_other_placements) == [None] * 4
 

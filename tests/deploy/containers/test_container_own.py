@@ -11,7 +11,11 @@ import pytest
 import safetensors.numpy
 import safetensors.torch
 
+from decoupled_diloco.v1.synchronizer_pb2 import LoaderRecord
 from learner_client import load_training_state
+from learner_client.data.record import Note, Record
+from learner_client.sync.loader_notes import notes_from
+from synchronizer_server.store.positions import Positions
 from tests.deploy.containers.compose_fleet import (
     ROOT,
     ComposeFleet,
@@ -55,6 +59,21 @@ def assert_kept_optimizer_state(journal: Path, checkpoint: Path) -> None:
     assert num_steps > sum(x["kind"] == "step" for x in lines[restart:]) > 0
 
 
+def assert_stored_positions(fleet: ComposeFleet, folder: Path, *, is_same_data: bool) -> None:
+    """Both stores have the place of every rank. Data that continued has one batch for each step."""
+    for service in ("synchronizer", "standby"):
+        file = folder / f"{service}.json"
+        fleet.compose("cp", f"{service}:/var/lib/diloco/store/group-000/positions.json", str(file))
+        shards = Positions.decode(file.read_bytes()).shards
+        assert len(shards) == len(fleet.containers("learner"))
+        for position in shards.values():
+            notes = notes_from(LoaderRecord(**position._asdict()))
+            for note in map(Note, notes.starts, notes.places):
+                counts = [mark.place.num_batches for mark in Record.read(note).marks]
+                assert sum(counts) == position.local_step
+                assert len(counts) == 1 or not is_same_data
+
+
 @pytest.mark.parametrize(
     ("command", "shapes"),
     [(COMMAND, SHAPES), (TORCHRUN, ISLAND_SHAPES)],
@@ -81,6 +100,8 @@ def test_a_script_is_healthy_keeps_its_state_and_is_exported(tmp_path, command, 
 
     wait_for_a_good_end(fleet)
     assert fleet.global_step() == STEPS
+    # The island's script draws new data at each start.
+    assert_stored_positions(fleet, tmp_path, is_same_data=command == COMMAND)
     for folder in ("model", "metrics", "checkpoints"):
         fleet.compose("cp", f"evaluator:/var/lib/diloco/run/{folder}", str(tmp_path))
     checkpoints = list(tmp_path.glob("checkpoints/learner-*.safetensors"))

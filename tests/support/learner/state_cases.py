@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import islice
 from pathlib import Path
 from unittest import mock
 
@@ -11,6 +12,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.utils.data import DataLoader, DistributedSampler
 
 from decoupled_diloco import machine
 from learner_client import Island, Learner, OptimizerState, RunSettings
@@ -175,3 +177,28 @@ def restore_other_placements() -> None:
 
 def hash_of_text() -> int:
     return hash("text")
+
+
+def read_data(folder: str, num_shares: int, num_steps: int) -> list[list[int]]:
+    """Returns this rank's batches in the README's loop, with a global batch of eight samples."""
+    torch.manual_seed(0)
+    model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(1, 2), nn.Linear(2, 1)))
+    optimizer = torch.optim.AdamW(model.parameters())
+    batches = []
+    with Island(
+        model,
+        optimizer,
+        tokens_per_step=1,
+        data_parallel=(dist.get_rank() % num_shares, num_shares),
+        mode="local",
+        settings=RunSettings(num_learners=1),
+        checkpoints=folder,
+    ) as island:
+        index, count = island.rank_shard
+        sampler = DistributedSampler(range(40), count, index)
+        loader = DataLoader(range(40), 8 // count, sampler=sampler)
+        for batch in islice(island.batches(loader), num_steps):
+            model(batch[:, None].float()).sum().backward()
+            optimizer.step()
+            batches.append(batch.tolist())
+    return batches
