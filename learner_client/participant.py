@@ -313,7 +313,12 @@ class Participant(ABC):
         return Batches(self._position, reader, self._may_go_on, self._probe.on_batch)
 
     def resume_loader(
-        self, loader: Iterable[T], *, batches_per_step: int = 1, start: int | None = None
+        self,
+        loader: Iterable[T],
+        *,
+        batches_per_step: int = 1,
+        start: int | None = None,
+        set_epoch: Callable[[int], object] | None = None,
     ) -> Batches[T]:
         """Like ``batches``, for a trainer that has its own epochs and decides when to stop.
 
@@ -324,6 +329,7 @@ class Participant(ABC):
             loader: the trainer's loader.
             batches_per_step: the batches to skip for each earlier step, if there is no record.
             start: as in ``batches``.
+            set_epoch: is called before each epoch, instead of that method of the loader's parts.
 
         Raises:
             UsageError: as ``batches``, and ``CONFIG_INVALID`` if ``batches_per_step`` is below 1.
@@ -334,6 +340,8 @@ class Participant(ABC):
                 Reason.CONFIG_INVALID, f"batches_per_step is {batches_per_step}; at least 1"
             )
         reader = self._position.add(loader, start, None, batches_per_step)
+        if set_epoch is not None:
+            reader.epochs.set_epoch = set_epoch
         self._check_reader(reader)
         with self.paused():
             self._position.begin(reader)

@@ -6,8 +6,9 @@ import contextlib
 import itertools
 import operator
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -33,6 +34,7 @@ class Epochs(Generic[T]):
         start: the beginning of that epoch; None before the first batch.
         length: see `EpochStart`.
         share: see `EpochStart`.
+        set_epoch: is called before each epoch.
         is_approximate: whether it resumed with other random numbers than it had drawn before.
     """
 
@@ -45,6 +47,7 @@ class Epochs(Generic[T]):
         self.is_approximate = False
         self.length = self._epoch_size = self._stated_epoch_size()
         self.share = [0, 1]
+        self.set_epoch: Callable[[int], object] = partial(loaders.set_epoch, loader)
         self._is_epoch_over = False
         self._lent: dict[str, str] = {}
         self._shuffle_seed = shuffle_seed
@@ -225,7 +228,7 @@ class Epochs(Generic[T]):
         if is_custom and not any(hasattr(x, "set_epoch") for x in parts):
             for _ in range(epoch):
                 deque(self._sampler(), maxlen=0)
-        loaders.set_epoch(self.loader, epoch)
+        self.set_epoch(epoch)
 
     # -- one epoch -----------------------------------------------------------------------------
 
@@ -238,7 +241,7 @@ class Epochs(Generic[T]):
     ) -> Iterator[tuple[T, int]]:
         """Starts the current epoch, records how it begins, and returns its batches."""
         epoch, num_samples, num_batches = self.place
-        loaders.set_epoch(self.loader, epoch)
+        self.set_epoch(epoch)
         draws = Draws(self._generators, known)
         tap = _Tap(self._sampler() if self.is_indexed else (), draws, num_skipped)
         watching = contextlib.nullcontext() if self.is_indexed else draws.watching()

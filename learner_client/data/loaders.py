@@ -30,7 +30,9 @@ _MAX_DEPTH: Final = 4
 def parts_of(loader: object) -> list[Any]:
     """Returns a loader, its data set and its samplers, as far as it has them."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
-    return [x for x in (loader, *parts, getattr(parts[-1], "sampler", None)) if x is not None]
+    inner = getattr(parts[-1], "batch_sampler", None)  # Accelerate wraps the batch sampler.
+    parts += [getattr(x, "sampler", None) for x in (parts[-1], inner)]
+    return [x for x in (loader, *parts) if x is not None]
 
 
 def set_epoch(loader: object, epoch: int) -> None:

@@ -410,10 +410,10 @@ def test_a_trainer_gets_its_epochs_and_prefetched_batches_again(tmp_path):
         batches.num_ahead = 1
         step()
     with started(tmp_path) as (learner, _):
-        batches = learner.resume_loader(range(5))
+        batches = learner.resume_loader(range(5), set_epoch=(epochs := []).append)
         assert (batches.place, batches.is_resumed, next(batches)) == ((1, 2, 7), True, 2)
         batches.end_epoch()
-        assert (next(batches), batches.place.epoch) == (0, 2)
+        assert (next(batches), epochs) == (0, [1, 2])
 
 
 def test_the_fleet_sampler_continues_with_another_batch_size(tmp_path):
