@@ -25,17 +25,19 @@ Prints = list[list[int]]
 
 
 def prints_of(samples: Sequence[object], recorded: Prints) -> Prints:
-    """Returns the prints of the first samples.
+    """Returns the prints of the first samples, or none if they do not tell those apart.
 
     Values are cut to their ``recorded`` shapes, because a length warm-up makes them grow.
     """
-    values = (
-        value
-        for sample in samples[:_NUM_SAMPLES]
-        for value in itertools.islice(loaders.values_in(sample, as_arrays=True), loaders.MAX_VALUES)
-    )
     shapes = itertools.chain((shape for _, *shape in recorded), itertools.repeat([]))
-    return list(map(_print_of, values, shapes))
+    each = [list(map(_print_of, _values_of(x), shapes)) for x in samples[:_NUM_SAMPLES]]
+    if len(each) > 1 and all(x == each[0] for x in each):
+        return []  # For example, a constant label beside an object that cannot be read.
+    return list(itertools.chain.from_iterable(each))
+
+
+def _values_of(sample: object) -> Iterator[object]:
+    return itertools.islice(loaders.values_in(sample, as_arrays=True), loaders.MAX_VALUES)
 
 
 def _print_of(value: object, shape: Sequence[int]) -> list[int]:

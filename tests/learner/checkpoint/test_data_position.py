@@ -299,6 +299,14 @@ def test_the_same_samples_continue_in_another_form(make):
     assert (batch[0, 0], again.warnings) == (20, [])
 
 
+def test_a_constant_label_does_not_pass_for_the_same_samples():
+    def make(first):
+        rows = Rows([({x}, 0) for x in range(first, 100)])
+        return DataLoader(rows, 4, collate_fn=lambda rows: torch.tensor([min(x) for x, _ in rows]))
+
+    assert samples_of(Process(trained(make(0))), make(20), 1) == [20, 21, 22, 23]
+
+
 def test_a_flip_that_the_probes_miss_is_not_taken_for_other_data():
     class Flipped(Dataset):
         def __len__(self):
