@@ -8,13 +8,14 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import (
     EXIT_OK,
+    EXIT_STORAGE,
     EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     PERMANENT_EXIT_CODES,
@@ -93,17 +94,22 @@ class RestartPolicy:
     """Decides whether and when a process that exited is restarted.
 
     Attributes:
-        restart: which exits are followed by a restart. The ``PERMANENT_EXIT_CODES`` and that of a
-            drained learner never are.
+        restart: which exits are followed by a restart. The ``final_codes`` never are.
         max_restarts: limit on consecutive runs that are shorter than ``STABLE_S``.
         max_wait_s: upper bound of the backoff, which doubles with each restart.
         restart_left: also restart a user's command that exits with 0 before the run is complete.
+        final_codes: exit codes that a restart would repeat, and that of a drained learner.
     """
 
     restart: Restart = Restart.ALWAYS
     max_restarts: int = 10
     max_wait_s: float = 15.0
     restart_left: bool = False
+    final_codes: frozenset[int] = PERMANENT_EXIT_CODES | {EXIT_TOLD_TO_LEAVE}
+
+    def for_learners(self) -> RestartPolicy:
+        """Returns a policy that also restarts after a storage error: a learner has no store."""
+        return replace(self, final_codes=self.final_codes - {EXIT_STORAGE})
 
     def delay_s(self, exit_code: int, num_short_runs: int) -> float | None:
         """Returns the delay before the restart, or None for no restart.
@@ -112,10 +118,7 @@ class RestartPolicy:
             exit_code: exit code of the process, or the negated signal number.
             num_short_runs: consecutive runs shorter than ``STABLE_S``, including this one.
         """
-        if (
-            exit_code in PERMANENT_EXIT_CODES | {EXIT_TOLD_TO_LEAVE}
-            or self.restart is Restart.NEVER
-        ):
+        if exit_code in self.final_codes or self.restart is Restart.NEVER:
             return None
         on_purpose = exit_code in (EXIT_OK, EXIT_TERMINATED, -signal.SIGTERM)
         if on_purpose and self.restart is Restart.ON_FAILURE:
@@ -255,7 +258,7 @@ class Process:
         self._has_stepped |= progress.num_steps > 0
         failure = failure_in(self.attempt.output(), has_remote_ranks=False)
         verdict = judge(exit_code, failure, progress, is_stopped=self._stop_requested)
-        if verdict.error is not None:
+        if verdict.fails_run:
             self.error = verdict.error
             return State.FAILED
         if verdict.exit_code == EXIT_OK and progress.finished:

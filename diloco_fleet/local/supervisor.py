@@ -148,7 +148,7 @@ class Supervisor:
         self._shards = [shard for group in self._shards_of.values() for shard in group]
         self._relays = [Process(spec, policy, files.root) for spec in relays]
         self._evaluators = [Process(evaluator, policy, files.root)] if evaluator else []
-        self._learners = [Process(spec, policy, files.root) for spec in learners]
+        self._learners = [Process(spec, policy.for_learners(), files.root) for spec in learners]
         self._bounds = bounds
         self._journal = journal
         self._is_complete = is_complete

@@ -9,10 +9,12 @@ from typing import Final
 from decoupled_diloco.errors import (
     EXIT_OK,
     EXIT_RETRY,
+    EXIT_STORAGE,
     EXIT_TERMINATED,
     EXIT_TOLD_TO_LEAVE,
     EXIT_USAGE,
     DilocoError,
+    Reason,
 )
 from learner_client.launcher.attempt import AttemptProgress
 from learner_client.launcher.output import Cause, Failure, library_error_in
@@ -22,6 +24,7 @@ _CANNOT_START: Final = re.compile(
 )
 _CANNOT_START_CODES: Final = frozenset({2, 126, 127})
 """Exit codes for wrong arguments, and a shell's codes for a program that it cannot start."""
+_LOCAL_RESOURCES: Final = (Reason.PORT_IN_USE, Reason.DEVICE_UNAVAILABLE, Reason.DATA_MISSING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +33,18 @@ class Verdict:
 
     Attributes:
         exit_code: one of ours if it applies, or else the command's own.
-        error: the error of the library that ended the command, if a restart would repeat it.
+        error: the error of the library that ended the command, if a retry alone cannot help.
     """
 
     exit_code: int
     error: DilocoError | None = None
+
+    @property
+    def fails_run(self) -> bool:
+        """Whether the script or its settings are at fault. A fault of one machine can pass."""
+        if self.error is None:
+            return False
+        return self.exit_code != EXIT_STORAGE and self.error.reason not in _LOCAL_RESOURCES
 
 
 def judge(code: int, failure: Failure, progress: AttemptProgress, *, is_stopped: bool) -> Verdict:

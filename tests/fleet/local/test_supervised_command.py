@@ -180,6 +180,22 @@ def test_a_command_is_restarted_unless_a_permanent_error_ended_it(fleet, ending)
     assert fleet.restarts() == {"learner-0": 1}
 
 
+@pytest.mark.parametrize(
+    ("reason", "code"), [("DISK_FULL", 1), ("STORAGE_FAILED", 74), ("PORT_IN_USE", 1)]
+)
+def test_a_fault_of_one_machine_restarts_only_its_learner(fleet, reason, code):
+    fails = TRAINS + record("error", reason=reason, message="for a moment") + f"exit {code}"
+    script = "[ -e tried ] || { touch tried; " + fails + "; }; touch back; " + FINISHES
+    other = TRAINS + "until [ -e back ]; do sleep 0.02; done; " + FINISHES
+    assert supervise(fleet, other, script).name == "complete"
+    assert fleet.restarts() == {"learner-1": 1}
+
+
+def test_a_disk_that_stays_full_fails_the_last_learner_with_its_reason(fleet):
+    outcome = supervise(fleet, "echo 'errors.DilocoError: DISK_FULL: no space'; exit 1")
+    assert (outcome.exit_code, outcome.error.reason) == (74, Reason.DISK_FULL)
+
+
 def test_a_command_that_handles_an_error_and_exits_with_0_has_not_failed(fleet):
     assert supervise(fleet, TRAINS + REFUSED + "exit 0").name == "ended early"
 
