@@ -39,6 +39,7 @@ from learner_client.step.batches import Batches
 from learner_client.step.hooks import GlobalSchedule, StepHooks
 from learner_client.step.probe import LoopProbe
 from learner_client.step.readings import StepReadings
+from learner_client.step.script_ending import ScriptEnding
 from learner_client.step.watchdog import Watchdog
 from learner_client.sync.carrier import DividedModel
 
@@ -570,6 +571,7 @@ class Participant(ABC):
         """Joins, waits for the published parameters and writes them into the model."""
         entered_at = time.perf_counter()
         is_supervised = not self._options.is_local
+        self._ending = ScriptEnding()
         with contextlib.ExitStack() as supervision:
             if is_supervised:
                 supervision.enter_context(self._termination.handling())
@@ -641,7 +643,7 @@ class Participant(ABC):
             self.close(SCRIPT_ENDED)
         else:
             self._leave(self._reason_after(kind, error))
-        if looks_complete:
+        if looks_complete and not self._ending.expects_stop(self):
             self._termination.exit_unless_noticed()
 
     def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:

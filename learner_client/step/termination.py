@@ -86,6 +86,10 @@ class Termination:
     def exit_unless_noticed(self) -> None:
         """Raises ``SystemExit`` after a request that the script has not seen."""
         if self.exits and is_requested() and not self.is_noticed:
+            _LOG.warning(
+                "the rest of the script is skipped after SIGTERM, so that it does not take the "
+                "training as complete; if it saves a checkpoint, pass exit_on_sigterm=False"
+            )
             raise SystemExit(EXIT_TERMINATED)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.forking.programs import hash_seed_of
 from tests.support.learner.served_synchronizer import served
+from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
 
@@ -119,6 +120,18 @@ def test_a_script_cannot_take_sigterm_for_the_end_of_training(
         (-signal.SIGTERM, output.split())
     ] * num_ranks
     assert reasons == ["SIGTERM"]
+
+
+@pytest.mark.parametrize("num_ranks", [1, *for_release(2)])
+def test_a_script_that_checks_finished_after_the_block_saves_its_checkpoint(run, num_ranks):
+    script = """
+with Learner(model) as learner:
+    for _ in learner.batches([0]):
+        step()
+print("final" if learner.finished else "checkpoint", bool(rank or learner.state_dict()))
+"""
+    ends, _ = run(script, num_ranks, total=1000)
+    assert ends == [(-signal.SIGTERM, "checkpoint True")] * num_ranks
 
 
 @pytest.mark.parametrize("num_ranks", [1, 2])

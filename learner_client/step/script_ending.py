@@ -1,0 +1,117 @@
+"""Reads whether the rest of a script tells a stop from the end of the run.
+
+After SIGTERM, the code after the ``with`` block must run if it saves a checkpoint, and must not if
+it takes the model as final. Nothing that the script has done by then shows which it will do: it may
+first read ``finished`` after the block, or read it only for its log. Its source does show it.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import linecache
+from collections.abc import Iterator, Mapping
+from types import FrameType
+from typing import Final
+
+_STATES: Final = ("finished", "draining")
+_SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+class ScriptEnding:
+    """The source of the calling functions. It is kept, because files change during a long run."""
+
+    def __init__(self) -> None:
+        paths = {frame.f_code.co_filename for frame in _callers()}
+        self._lines = {path: linecache.getlines(path) for path in paths}
+
+    def expects_stop(self, learner: object) -> bool:
+        """Whether any calling function `handles_stop`. False if its source is not available."""
+        for frame in _callers():
+            if {*_STATES, "state_dict"}.isdisjoint(frame.f_code.co_names):
+                continue
+            source = "".join(self._lines.get(frame.f_code.co_filename, ()))
+            variables = {**frame.f_globals, **frame.f_locals}
+            with contextlib.suppress(SyntaxError):
+                if handles_stop(source, frame.f_lineno, variables, learner):
+                    return True
+        return False
+
+
+def handles_stop(source: str, line: int, variables: Mapping[str, object], learner: object) -> bool:
+    """Whether the rest of a function branches on a learner's end, or takes its ``state_dict``.
+
+    Either may go through a variable, as in ``is_complete = learner.finished``.
+
+    Args:
+        source: the function's file.
+        line: a line of the statement that is ending. Of a ``with`` block, its first.
+        variables: the function's variables by name.
+        learner: the learner or island.
+
+    Raises:
+        SyntaxError: the source is not Python.
+    """
+    tree = ast.parse(source)
+    statements = (x for x in ast.walk(tree) if isinstance(x, ast.stmt))
+    # The walk is breadth first, so the innermost statement comes last.
+    around = [x for x in statements if x.lineno <= line <= (x.end_lineno or 0)]
+    if not around:
+        return False
+    scope: ast.AST = next((x for x in reversed(around) if isinstance(x, _SCOPES)), tree)
+    nodes = list(_own_nodes(scope))
+    later = [x for x in nodes if getattr(x, "lineno", 0) > (around[-1].end_lineno or line)]
+
+    def holders_of(*members: str) -> set[ast.AST]:
+        reads: set[ast.AST] = {
+            x
+            for x in nodes
+            if isinstance(x, ast.Attribute)
+            and x.attr in members
+            and _value_of(x.value, variables) is learner
+        }
+        names = {name for name, value in _assignments(nodes) if reads & set(ast.walk(value))}
+        uses = (x for x in later if isinstance(x, ast.Name | ast.Attribute))
+        return reads | {x for x in uses if ast.unparse(x) in names}
+
+    tests = (x.test for x in later if isinstance(x, ast.If | ast.IfExp))
+    tested = {node for test in tests for node in ast.walk(test)}
+    return bool(tested & holders_of(*_STATES) or set(later) & holders_of("state_dict"))
+
+
+def _callers() -> Iterator[FrameType]:
+    """Yields this thread's frames outside the library."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if not frame.f_globals.get("__name__", "").startswith("learner_client."):
+            yield frame
+        frame = frame.f_back
+
+
+def _own_nodes(scope: ast.AST) -> Iterator[ast.AST]:
+    """Yields a scope's nodes, without the functions that it defines."""
+    for child in ast.iter_child_nodes(scope):
+        if not isinstance(child, _SCOPES):
+            yield child
+            yield from _own_nodes(child)
+
+
+def _assignments(nodes: list[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
+    """Yields each target as text, with the expression that it gets."""
+    for node in nodes:
+        match node:
+            case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+                yield from zip(map(ast.unparse, targets), values, strict=False)
+            case ast.Assign(targets=targets, value=value):
+                yield from ((ast.unparse(x), value) for x in targets)
+            case ast.AnnAssign(target=target, value=ast.expr() as value):
+                yield ast.unparse(target), value
+
+
+def _value_of(node: ast.expr, variables: Mapping[str, object]) -> object:
+    """Returns the value of a name such as ``callback.learner``, and None for anything else."""
+    if isinstance(node, ast.Attribute):
+        with contextlib.suppress(Exception):  # A property of the script may raise anything.
+            return getattr(_value_of(node.value, variables), node.attr)
+    return variables.get(node.id) if isinstance(node, ast.Name) else None

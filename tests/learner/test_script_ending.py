@@ -1,0 +1,68 @@
+"""After SIGTERM, the code after the block runs only if it tells a stop from the end."""
+
+import contextlib
+import runpy
+from types import SimpleNamespace
+
+import pytest
+
+from learner_client.step.script_ending import ScriptEnding
+
+SCRIPT = """
+def train():
+    with learner:
+        {inside}
+    {after}
+
+def unrelated():
+    return 1 if learner.finished else 0
+
+train()
+{outside}
+"""
+
+
+class Stopped(contextlib.AbstractContextManager):
+    finished = draining = False
+    state_dict = dict
+
+    def __enter__(self):
+        self.ending = ScriptEnding()
+
+    def __exit__(self, *_):
+        self.goes_on = self.ending.expects_stop(self)
+
+
+@pytest.mark.parametrize(
+    ("inside", "after", "outside", "expected"),
+    [
+        ("pass", "if not learner.finished: save()", "", True),
+        ("pass", "save(1 if learner.draining else 2)", "", True),
+        ("pass", "save(learner.state_dict())", "", True),
+        ("pass", "", "if callback.learner.finished: save()", True),
+        ("done, rank = learner.finished, 0", "save(1 if done else 2)", "", True),
+        ("callback.done: bool = learner.finished", "if callback.done: save()", "", True),
+        ("state = {'learner': learner.state_dict()}", "save(state)", "", True),
+        ("open(__file__, 'w').close()", "if learner.finished: save()", "", True),
+        ("pass", "save()", "", False),
+        ("print(learner.finished)", "save(); print(learner.finished)", "", False),
+        ("if not learner.finished: save(learner.state_dict())", "save()", "", False),
+        ("done, rank = learner.finished, 0", "if rank == 0: save()", "", False),
+        ("pass", "if not other.finished: save(other.state_dict())", "", False),
+    ],
+)
+def test_the_rest_of_a_script_shows_if_it_expects_a_stop(
+    tmp_path, inside, after, outside, expected
+):
+    path = tmp_path / "train.py"
+    path.write_text(SCRIPT.format(inside=inside, after=after, outside=outside))
+    learner = Stopped()
+    variables = {"callback": SimpleNamespace(learner=learner), "other": Stopped(), "save": print}
+    runpy.run_path(str(path), {"learner": learner, **variables})
+    assert learner.goes_on is expected
+
+
+def test_a_script_without_source_does_not_expect_a_stop():
+    learner = Stopped()
+    exec("with learner: pass\nif learner.finished: pass", {"learner": learner})
+    assert not learner.goes_on
