@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
+import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.frozen import FrozenTensor
@@ -78,7 +80,10 @@ class IslandParameters(DividedModel):
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
         self._placed = model if isinstance(model, PlacedModel) else None
+        self._is_offloaded = False
         self.settle()
+        shards = (x for x in model.parameters() if isinstance(x, DTensor))
+        self._is_offloaded = any(x.is_cpu and x.device_mesh.device_type != "cpu" for x in shards)
         if embedding_names is not None:
             named = model.named_parameters(remove_duplicate=False)
             names = {whole_name(plain_name(x)) for x, _ in named}
@@ -111,6 +116,10 @@ class IslandParameters(DividedModel):
         # ignore anything written into the shards.
         for module in self._fsdp:
             module.reshard()
+        # The device may have yet to read offloaded shards for such a pass. After a step it is
+        # idle anyway, because the optimizer on the host has waited for the gradients.
+        if self._is_offloaded:
+            torch.accelerator.synchronize()
         if self._placed is not None:
             self._placed.settle()
 
