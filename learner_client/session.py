@@ -143,7 +143,8 @@ class Session:
         self.parameters = parameters
         self.probe = probe
         self._model = parameters if isinstance(parameters, KnowsModel) else None
-        self._boundary = Boundary(name, self._carrier, exchange)
+        replacement = None if self._model is None else self._model.replacement
+        self._boundary = Boundary(name, self._carrier, exchange, replacement)
         self._divergence = DivergenceGuard(name, exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())
         shared = None if options.is_local else buffers
@@ -455,7 +456,9 @@ class Session:
         if self.view.finished:
             _LOG.warning("the run is complete; to train again, start a new run with an empty store")
         if self._model is not None and not self._options.is_local:
-            self._resources.enter_context(self._model.replacement.watching())
+            # Until the first full sync, all learners may still be loading the run's first weights.
+            is_trained = self.view.global_step >= len(self.exchange.core.versions)
+            self._resources.enter_context(self._model.replacement.watching(is_trained=is_trained))
         # The leader hands out leased data, and rightly hands out a lost lease again.
         if (
             not self._options.is_local

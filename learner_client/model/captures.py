@@ -19,11 +19,14 @@ class Capture:
         stamp: identifies when the copy was made.
         num_readers: pushes that are reading it. Its memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
+        is_stale: waits for the device, and returns whether the copy is of weights that the next
+            boundary undoes. None if that was ruled out before the copy.
     """
 
     stamp: Stamp
     num_readers: int = 0
     is_current: bool = True
+    is_stale: Callable[[], bool] | None = None
 
 
 @dataclass(slots=True, kw_only=True)

@@ -6,8 +6,11 @@ import contextlib
 import functools
 import itertools
 import math
+import threading
+import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, auto
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -17,14 +20,18 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from learner_client.model.tensors import local_tensor, spread_elements
+from learner_client.model.devices import LateCopy, is_capturing
+from learner_client.model.tensors import NUM_SPREAD, local_tensor, spread_elements
 from learner_client.model.views import View
 
 _NUM_TENSORS: Final = 6
 _ROUNDING: Final = 2.0**-8
 """Relative change that a round trip through bf16 can cause."""
 _MAX_UNHASHED: Final = 128
-"""Samples that are hashed together, because reading them waits for a GPU."""
+"""Samples that are hashed together, which is faster."""
+_NUM_AT_JOIN: Final = 4096
+"""Elements of a tensor that are compared before the first step. Few change sign in fine-tuning."""
+_POLL_S: Final = 0.002
 
 _UNDONE: Final = (
     "the script replaced the weights after joining, which would set the fleet back, so the "
@@ -40,12 +47,64 @@ _KEPT: Final = (
 _active: list[ReplacementCheck] = []
 
 
+class _Change(Enum):
+    """What a script has done to the weights between two steps."""
+
+    SMALL = auto()
+    REPLACED = auto()
+    STALE = auto()
+
+
+class _Sample:
+    """Elements of several tensors, on their way to the host."""
+
+    def __init__(self, parts: Sequence[Tensor]) -> None:
+        self.sizes = [x.numel() for x in parts]
+        self.is_late = not all(x.is_cpu for x in parts)
+        if self.is_late:
+            self.copy = LateCopy(parts)
+        else:
+            self.values = torch.cat(list(parts)).float()
+
+    @functools.cached_property
+    def values(self) -> Tensor:
+        """The elements as one fp32 vector on the CPU. It waits until they have arrived."""
+        return torch.cat(self.copy.result()).float()
+
+
+class _Step:
+    """The samples around an optimizer's step, judged by the first thread that needs the result."""
+
+    def __init__(self, before: _Sample, after: _Sample, judge: Callable[[_Step], _Change]) -> None:
+        self.before = before
+        self.after = after
+        self._judge = judge
+        self._lock = threading.Lock()
+        self._change: _Change | None = None
+
+    def change(self) -> _Change:
+        """Returns what the script has done before this step."""
+        with self._lock:
+            self._change = self._change or self._judge(self)
+            return self._change
+
+    def is_stale(self) -> bool:
+        """Whether the step began with stale weights. It sleeps until the device has taken it."""
+        while not self.after.copy.is_ready():
+            time.sleep(_POLL_S)
+        return self.change() is _Change.STALE
+
+
 class ReplacementCheck:
     """Follows a few hundred weights, and remembers a hash of every state that they have had.
 
     A tensor was *replaced* if most of it moved further before the optimizer's step than twice that
     step. That alone gives a warning. It is a *stale checkpoint* only if the weights are those of a
-    remembered state, and the fleet has updated most of them since.
+    remembered state, and the fleet has updated most of them since. The states of earlier processes
+    are not remembered, so `_is_another_model` decides before the first step in a trained run.
+
+    On an accelerator, a step is judged at the next boundary, when its samples have arrived. A push
+    of that step's copies asks `doubt` first, so stale weights never leave the learner.
 
     Args:
         trained: the trained parameters.
@@ -67,24 +126,31 @@ class ReplacementCheck:
         held = [x for x in held if x.device == held[0].device]
         # An odd stride meets both weights and biases, which tend to alternate.
         self._sampled = held[: -1 : math.ceil(len(held) / _NUM_TENSORS) | 1] + held[-1:]
-        self._sizes = [len(spread_elements(x)) for x in self._sampled]
         self._frozen, self._frozen_at_join = frozen, b""
         self._master_of, self._is_strict = master_of, is_strict
         self._history = _History()
         self._steps_sample: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._expected: Tensor | None = None
-        self._before_step: Tensor | None = None
-        self._write_count: int | None = None
-        self._has_stepped = False
+        self._before_step: _Sample | None = None
+        self._step: _Step | None = None
+        self._writes: list[tuple[_Sample, _Sample]] = []
+        self._at_join: _Sample | None = None
+        self._at_first_step: _Sample | None = None
         self._warnings: list[str] = []
         self._warned: set[str] = set()
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Takes the present weights as the fleet's, and checks them until the block ends."""
+    def watching(self, *, is_trained: bool = False) -> Iterator[None]:
+        """Takes the present weights as the fleet's, and checks them until the block ends.
+
+        Args:
+            is_trained: whether the run has learned something that a checkpoint could set back.
+        """
         _hook_optimizers()
         if self._sampled:
-            self._expected, self._frozen_at_join = self._sample(), self._sample_frozen()
+            self._expected = self._sample().values
+            self._frozen_at_join = self._sample_frozen()
+            self._at_join = self._sample(_NUM_AT_JOIN) if is_trained else None
             self._history.begin(self._expected)
         _active.append(self)
         try:
@@ -96,61 +162,55 @@ class ReplacementCheck:
     @contextlib.contextmanager
     def own_write(self, parameters: Iterable[Tensor]) -> Iterator[None]:
         """Accepts the published values that the block writes, but no earlier changes."""
-        if self._sampled and not self._history:
-            self._history.add(self._sample())  # The weights that the join overwrites.
+        if self._sampled and self._expected is None and not self._history:
+            self._history.add(self._sample().values)  # The weights that the join overwrites.
         if self._expected is None or set(map(id, self._sampled)).isdisjoint(map(id, parameters)):
             yield
             return
-        before, is_untouched = self._sample(), self._write_count == self._count_writes()
+        before = self._sample()
+        is_before_first_step = self._at_join is not None and self._at_first_step is None
+        wide = self._sample(_NUM_AT_JOIN) if is_before_first_step else None
         yield
-        after = self._sample()
-        is_written = after != before
-        self._expected = torch.where(is_written, after, self._expected.to(after))
-        self._history.add_published(self._expected, is_written)
-        self._write_count = self._count_writes() if is_untouched else None
+        self._writes.append((before, self._sample()))
+        if self._at_join is not None and wide is not None:
+            now = self._sample(_NUM_AT_JOIN).values
+            self._at_join.values = torch.where(now != wide.values, now, self._at_join.values)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Samples the weights if this is the first optimizer to step any of them."""
-        if self._expected is None or self._has_stepped:
+        if self._expected is None or self._before_step is not None:
             return
         if optimizer not in self._steps_sample:
             held = (x for group in optimizer.param_groups for x in group["params"])
             pairs = itertools.product(held, {*self._sampled, *self._sources()})
             self._steps_sample[optimizer] = any(itertools.starmap(_holds, pairs))
-        self._has_stepped = self._steps_sample[optimizer]
-        # A comparison waits for a GPU, so it is made there only if PyTorch has counted a write.
-        if self._has_stepped and (
-            self._expected.is_cpu or self._write_count != self._count_writes()
-        ):
+        if self._steps_sample[optimizer] and not is_capturing():
             self._before_step = self._sample()
+            if self._at_join is not None and self._at_first_step is None:
+                self._at_first_step = self._sample(_NUM_AT_JOIN)
 
     def were_replaced(self) -> bool:
         """Ends an inner step, and returns whether the published copy must be restored."""
-        if self._expected is None or not self._has_stepped:
-            return False
-        after = self._sample()
-        expected, before = self._expected.to(after), self._before_step
-        self._expected, self._before_step, self._has_stepped = after, None, False
-        self._write_count = self._count_writes()
-        if before is not None and not torch.equal(before, expected):
-            explained = 2 * (after - before).abs() + _ROUNDING * expected.abs()
-            is_moved = ((before - expected).abs() > explained).cpu().numpy()
-            counts = np.add.reduceat(is_moved, np.cumsum([0, *self._sizes[:-1]]), dtype=np.int64)
-            if (2 * counts > self._sizes).any():
-                if self._is_strict or self._is_stale(before):
-                    self._warnings.append(_UNDONE)
-                    return True
-                self.warn_once(_KEPT)
-            self._history.add(before)
-        self._history.add(after)
-        return False
+        must_restore = self._catch_up()
+        if self._expected is None or self._before_step is None:
+            self._at_join = None
+            return must_restore
+        judge = functools.partial(self._judge, self._expected)
+        self._step = _Step(self._before_step, self._sample(), judge)
+        self._before_step = None
+        if not self._step.after.is_late:
+            must_restore |= self._catch_up()
+        return must_restore
+
+    def doubt(self) -> Callable[[], bool] | None:
+        """Returns the ``is_stale`` of a `Capture` that is made now; None if its step is judged."""
+        return None if self._step is None else self._step.is_stale
 
     def have_changed(self) -> bool:
-        """Whether the script has changed the weights at all since its last step."""
+        """Whether the weights are stale, or have changed at all since the last step. It waits."""
         if self._expected is None:
             return False
-        now = self._sample()
-        return not torch.equal(now, self._expected.to(now))
+        return self._catch_up() or not torch.equal(self._sample().values, self._expected)
 
     def warn_once(self, message: str) -> None:
         """Queues a warning about the script's changes, unless it was given before."""
@@ -163,29 +223,81 @@ class ReplacementCheck:
         warnings, self._warnings = self._warnings, []
         return warnings
 
-    def _is_stale(self, sample: Tensor) -> bool:
-        return self._history.is_outdated(sample) and self._sample_frozen() == self._frozen_at_join
+    def _catch_up(self) -> bool:
+        """Records the last step and the writes since. Returns whether that step must be undone."""
+        if self._expected is None:
+            return False
+        must_restore = False
+        if self._step is not None:
+            must_restore = self._conclude(self._step, self._expected)
+            self._expected = self._step.after.values
+            self._step = self._at_join = self._at_first_step = None
+        for before, after in self._writes:
+            is_written = after.values != before.values
+            self._expected = torch.where(is_written, after.values, self._expected)
+            self._history.add_published(self._expected, is_written)
+        self._writes.clear()
+        return must_restore
+
+    def _conclude(self, step: _Step, expected: Tensor) -> bool:
+        change = step.change()
+        if change is _Change.STALE and (
+            self._is_strict or self._sample_frozen() == self._frozen_at_join
+        ):
+            self._warnings.append(_UNDONE)
+            return True
+        if change is not _Change.SMALL:
+            self.warn_once(_KEPT)
+        if not torch.equal(step.before.values, expected):
+            self._history.add(step.before.values)
+        self._history.add(step.after.values)
+        return False
+
+    def _judge(self, expected: Tensor, step: _Step) -> _Change:
+        """Any thread may call it: it reads no model, and the history rests until `_catch_up`."""
+        before = step.before.values
+        if torch.equal(before, expected):
+            return _Change.SMALL
+        explained = 2 * (step.after.values - before).abs() + _ROUNDING * expected.abs()
+        is_moved = (before - expected).abs() > explained
+        if not any(map(_are_most, is_moved.split_with_sizes(step.before.sizes))):
+            return _Change.SMALL
+        if self._is_strict or self._history.is_outdated(before):
+            return _Change.STALE
+        if self._at_join is None or self._at_first_step is None:
+            return _Change.REPLACED
+        is_loaded = _is_another_model(self._at_join, self._at_first_step)
+        return _Change.STALE if is_loaded else _Change.REPLACED
 
     def _sources(self) -> list[Tensor]:
         return [x if (master := self._master_of(x)) is None else master for x in self._sampled]
 
-    def _sample(self) -> Tensor:
-        """Returns the followed weights in the model's precision, which a checkpoint has too."""
+    def _sample(self, count: int = NUM_SPREAD) -> _Sample:
+        """Copies the followed weights in the model's precision, which a checkpoint has too."""
         parts = []
         for parameter, source in zip(self._sampled, self._sources(), strict=True):
-            part = spread_elements(source)
-            parts.append(
-                part if source is parameter else part.to(parameter.device, parameter.dtype)
-            )
-        return torch.cat(parts)
+            part = spread_elements(source, count)
+            parts.append(part if source is parameter else part.to(parameter.dtype))
+        return _Sample(parts)
 
     def _sample_frozen(self) -> bytes:
-        return b"".join(spread_elements(x).float().cpu().numpy().tobytes() for x in self._frozen)
+        samples = LateCopy(map(spread_elements, self._frozen)).result()
+        return b"".join(x.float().numpy().tobytes() for x in samples)
 
-    def _count_writes(self) -> int | None:
-        if self._expected is None or self._expected.is_cpu:
-            return None
-        return sum(x._version for x in self._sources())
+
+def _is_another_model(published: _Sample, now: _Sample) -> bool:
+    """Whether weights were loaded, as opposed to computed from the published ones.
+
+    Rescaling, clipping, pruning and rounding reverse no sign, and a reset of some layers leaves the
+    others alone. The training since a checkpoint has changed nearly all tensors, and some signs.
+    """
+    changed = (now.values != published.values).split_with_sizes(now.sizes)
+    is_whole = 4 * sum(map(_are_most, changed)) > 3 * len(changed)
+    return is_whole and bool((now.values * published.values < 0).any())
+
+
+def _are_most(flags: Tensor) -> bool:
+    return 2 * int(flags.sum()) > len(flags)
 
 
 class _History:
@@ -216,17 +328,16 @@ class _History:
 
     def add_published(self, sample: Tensor, is_written: Tensor) -> None:
         """Adds the state after a write. Writing the same published values again is no update."""
-        published = self._published.to(sample)
-        is_new = is_written & (sample != published)
-        self._published = torch.where(is_new, sample, published)
-        self._updated_at = self._updated_at.to(sample.device).masked_fill(is_new, len(self))
+        is_new = is_written & (sample != self._published)
+        self._published = torch.where(is_new, sample, self._published)
+        self._updated_at = self._updated_at.masked_fill(is_new, len(self))
         self.add(sample)
 
     def is_outdated(self, sample: Tensor) -> bool:
         """Whether this state was added, and most elements were updated since the last time."""
         self._hash_all()
         found = np.flatnonzero(np.frombuffer(self._hashes, np.int64) == _hashes_of([sample])[0])
-        return len(found) > 0 and int(self._updated_at.cpu().median()) > int(found[-1])
+        return len(found) > 0 and int(self._updated_at.median()) > int(found[-1])
 
     def _hash_all(self) -> None:
         if self._unhashed:
@@ -235,9 +346,8 @@ class _History:
 
 
 def _hashes_of(samples: Sequence[Tensor]) -> list[int]:
-    # A script may move its model between devices.
-    rows = torch.stack([x.to(samples[-1].device) for x in samples]).bfloat16().view(torch.int16)
-    return [hash(row.tobytes()) for row in rows.cpu().numpy()]
+    rows = torch.stack(list(samples)).bfloat16().view(torch.int16)
+    return [hash(row.tobytes()) for row in rows.numpy()]
 
 
 def _holds(held: Tensor, wanted: Tensor) -> bool:

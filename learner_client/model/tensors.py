@@ -10,7 +10,7 @@ import torch
 from decoupled_diloco.kernels import Floats
 
 _SAMPLES_PER_DIMENSION: Final = 16
-_NUM_SPREAD: Final = 64
+NUM_SPREAD: Final = 64
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
@@ -37,10 +37,10 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor[tuple(slice(None, None, step) for step in steps)]
 
 
-def spread_elements(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns evenly spaced elements of this rank's part as a vector, without copying all of it."""
+def spread_elements(tensor: torch.Tensor, count: int = NUM_SPREAD) -> torch.Tensor:
+    """Returns about ``count`` evenly spaced elements of this rank's part, without copying it."""
     local = local_tensor(tensor)
-    stride = local.numel() // _NUM_SPREAD | 1
+    stride = local.numel() // count | 1
     if local.is_contiguous():
         return local.view(-1)[::stride]
     return local.take(torch.arange(0, local.numel(), stride, device=local.device))

@@ -15,6 +15,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Published
+from learner_client.model.replacement import ReplacementCheck
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 
@@ -39,12 +40,20 @@ class Boundary:
         learner_id: for log lines.
         model: reads and writes the fragments.
         exchange: shared with the background thread.
+        replacement: the model's check for stale weights, if it has one.
     """
 
-    def __init__(self, learner_id: str, model: ModelAccess, exchange: Exchange) -> None:
+    def __init__(
+        self,
+        learner_id: str,
+        model: ModelAccess,
+        exchange: Exchange,
+        replacement: ReplacementCheck | None,
+    ) -> None:
         self._learner_id = learner_id
         self._model = model
         self._exchange = exchange
+        self._replacement = replacement
         self._cut: SnapshotCut | None = None
 
     def cross(
@@ -105,6 +114,8 @@ class Boundary:
         """Copies the fragments that the synchronizer will pull next."""
         for capture in self._exchange.to_copy():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
+            if self._replacement is not None:
+                capture.is_stale = self._replacement.doubt()
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
 

@@ -231,10 +231,14 @@ class Pusher:
         grant = push.grant
         stamp = work.answer.stamp
         pull = work.answer.pull
-        residual = self._feedback.take(
-            pull.fragment, term=pull.term, base_step=stamp.base.global_step
-        )
         try:
+            is_stale = work.capture.is_stale
+            if is_stale is not None and await link.runtime.offload(is_stale):
+                self._withdraw(pull, stamp)
+                return
+            residual = self._feedback.take(
+                pull.fragment, term=pull.term, base_step=stamp.base.global_step
+            )
             encoding, payload, next_residual, frozen = await link.runtime.offload(
                 lambda: self._encode(work, grant, residual, shards)
             )
@@ -275,6 +279,14 @@ class Pusher:
             self._feedback.accepted(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )
+
+    def _withdraw(self, pull: PullRequest, stamp: Stamp) -> None:
+        """Declines a pull whose copy has turned out to be stale."""
+        self._link.exchange.on_push_result(stamp, accepted=False, outcome=str(Reason.NOT_READY))
+        declined = synchronizer_pb2.PullDeclined(
+            global_step=pull.global_step, fragment=pull.fragment, reason=Reason.NOT_READY
+        )
+        self._notify(synchronizer_pb2.ReportRequest(pull_declined=declined))
 
     def _turn(self, push: _Push) -> contextlib.AbstractAsyncContextManager[None]:
         """Queues a push behind the earlier ones.

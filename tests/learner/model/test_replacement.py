@@ -249,3 +249,39 @@ async def test_a_step_may_be_taken_back_across_an_update_of_one_fragment():
         script.step()
         script.load(previous)
         assert script.keeps_weights()
+
+
+def rescale_rows(model, _):
+    for parameter in model.parameters():
+        parameter.data /= parameter.norm(dim=-1, keepdim=True)
+
+
+def load_a_close_checkpoint(model, _):
+    for parameter in model.parameters():
+        parameter.data += 0.03 * torch.randn_like(parameter)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("change", "is_kept"),
+    [
+        (lambda model, _: load(model), False),
+        (lambda model, _: copy_data(model), False),
+        (load_a_close_checkpoint, False),
+        (rescale_rows, True),
+        (prune, True),
+        (reset_a_layer, True),
+    ],
+)
+async def test_a_restart_may_edit_the_trained_weights_but_not_load_others(change, is_kept, caplog):
+    first, restarted = Script(), Script()
+    initial = first.save()
+    async with first.learner:
+        await first.sync()
+    restarted.learner = make_learner(first.service, restarted.model, **restarted.hooked)
+    async with restarted.learner:
+        published = flat(restarted.model)
+        change(restarted.model, initial)
+        restarted.step()
+        assert torch.equal(flat(restarted.model), published) is not is_kept
+    assert ("are kept" if is_kept else "was restored") in caplog.text

@@ -1,0 +1,126 @@
+"""The checks of a script's weights act on a device as on the CPU, and do not drain it."""
+
+from __future__ import annotations
+
+import copy
+import time
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
+
+from benchmarks.harness import standin
+from learner_client import Island, Learner, OptimizerState, UsageError
+from learner_client.state.exchange import Exchange
+from tests.support.tiers import for_release
+
+pytestmark = pytest.mark.integration
+GUARDS = ("replacement.py", "survival.py", "frozen_check.py", "weight_copies.py", "devices.py")
+
+
+def make_model():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(4))).cuda()
+
+
+def local(tensor):
+    return getattr(tensor, "_local_tensor", tensor).data
+
+
+def climb(model, optimizer):
+    """Raises every weight by the learning rate."""
+    for parameter in model.parameters():
+        parameter.grad = -torch.ones_like(parameter)
+    standin.busy(0.01)
+    optimizer.step()
+
+
+def load_stale_weights(address, is_sharded):
+    model = fully_shard(make_model()) if is_sharded else make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    learner = (Island if is_sharded else Learner)(
+        model, optimizer, address=address, learner_id="a", tokens_per_step=1
+    )
+
+    def train(num_rounds):
+        goal = learner.global_step + num_rounds
+        while learner.global_step < goal:
+            climb(model, optimizer)
+
+    def heights():
+        learner.adopt_published()
+        return [local(x).mean().item() for x in model.parameters()]
+
+    with mock.patch.object(Exchange, "warn") as warn, learner:
+        stale = [local(x).clone() for x in model.parameters()]
+        train(16)
+        before = heights()
+        standin.events.clear()
+        for _ in range(4):
+            for parameter, values in zip(model.parameters(), stale, strict=True):
+                local(parameter).copy_(values)  # PyTorch does not count this write.
+            climb(model, optimizer)
+            time.sleep(0.1)  # The leader pulls before the next boundary judges this step.
+        train(4)
+        waits = [x.place for x in standin.library_waits() if any(y in x.place for y in GUARDS)]
+        rises = [new - old for old, new in zip(before, heights(), strict=True)]
+    return min(rises), str(warn.call_args_list).count("was restored"), waits
+
+
+@pytest.mark.parametrize("ranks", [0, *for_release(2)])
+def test_stale_weights_are_undone_before_any_push_and_without_a_wait(on_standin, ranks):
+    hub = on_standin.serve(num_learners=1, sync_interval=4)
+    results = on_standin.run(load_stale_weights, hub.address, bool(ranks), ranks=ranks)
+    rise, num_undone, waits = results[0]
+    assert rise > 0
+    assert (num_undone, waits) == (4, [])
+
+
+def train_a_hidden_copy(address):
+    model = make_model()
+    hidden = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(hidden.parameters(), 1e-3)
+
+    def train(learner):
+        while learner.global_step < 400:
+            for parameter in hidden.parameters():
+                parameter.grad = torch.randn_like(parameter)
+            standin.busy(0.005)
+            optimizer.step()
+            model.load_state_dict(hidden.state_dict())
+            learner.step(num_tokens=1)
+
+    with Learner(model, address=address, learner_id="a") as learner:
+        with pytest.raises(UsageError) as raised:
+            train(learner)
+        return raised.value.message
+
+
+@pytest.mark.release
+def test_a_loop_that_undoes_the_updates_is_stopped(on_standin):
+    hub = on_standin.serve(num_learners=1, sync_interval=24)
+    assert "undid 3 updates" in on_standin.run(train_a_hidden_copy, hub.address)[0]
+
+
+def adopt_after_an_evaluation(address):
+    model = fully_shard(make_model(), offload_policy=CPUOffloadPolicy())
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    inputs = torch.ones(1, 8).cuda()
+    state = OptimizerState(model, optimizer)
+    with Island(model, inner_state=state, address=address, learner_id="a") as island:
+        with torch.no_grad():
+            published = model(inputs).tolist()
+            model.reshard()
+            climb(model, optimizer)
+            standin.busy(0.3)
+            evaluated = model(inputs)
+            island.adopt_published()
+            adopted = model(inputs).tolist()
+        return evaluated.tolist() != published == adopted
+
+
+def test_offloaded_shards_are_not_overwritten_on_their_way_to_the_device(on_standin):
+    hub = on_standin.serve(num_learners=1, sync_interval=4)
+    assert on_standin.run(adopt_after_an_evaluation, hub.address, ranks=2) == [True, True]
