@@ -272,6 +272,7 @@ class Learner(Participant):
         return self._root.view
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
+        self._root.states.settle()
         return work(self._root)
 
     def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:

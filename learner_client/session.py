@@ -506,4 +506,5 @@ def _state_options(
         else snapshots,
         training_state=training_state,
         join_timeout_s=options.join_timeout_s,
+        stop_timeout_s=0.0 if options.is_local else client.stop_timeout_s,
     )

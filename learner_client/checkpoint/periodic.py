@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -10,8 +11,9 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from learner_client.checkpoint import locations
+from learner_client.checkpoint.copier import is_torn
 from learner_client.checkpoint.locations import Location
-from learner_client.checkpoint.rank_files import index_of, remove_leftovers
+from learner_client.checkpoint.rank_files import checkpoint_id_of, remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, save_training_state
 from learner_client.model.inner_state import is_finite
 
@@ -27,9 +29,12 @@ class PeriodicWriter:
 
     Args:
         path: the file.
-        capture: copies the state. Its arguments are ``path`` and `checkpoint_id`.
+        capture: copies the state. Its arguments are ``path``, `checkpoint_id`, and whether training
+            goes on, so that the copy may overlap it.
         every_s: seconds between two checkpoints.
         warn: receives the cause when checkpoints start to fail. Any thread may call it.
+        waited_s: returns the seconds that training has waited for the last copy after ``capture``.
+        stop_timeout_s: seconds that the last checkpoint may take after SIGTERM.
         clock: monotonic seconds.
 
     Attributes:
@@ -39,10 +44,12 @@ class PeriodicWriter:
     def __init__(
         self,
         path: Location,
-        capture: Callable[[Location, str], TrainingState],
+        capture: Callable[[Location, str, bool], TrainingState],
         *,
         every_s: float,
         warn: Callable[[str], None],
+        waited_s: Callable[[], float] = float,
+        stop_timeout_s: float = math.inf,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._path = path
@@ -50,7 +57,11 @@ class PeriodicWriter:
         self._every_s = every_s
         self._warn = warn
         self._clock = clock
-        self._due_at = clock() + every_s
+        self._waited_s = waited_s
+        self._stop_timeout_s = stop_timeout_s
+        self._began_at = clock()
+        self._capture_s = 0.0
+        self._is_due = False
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
         self._writing: Future[None] | None = None
         self._failure: object = None
@@ -59,23 +70,24 @@ class PeriodicWriter:
 
     def save_if_due(self) -> None:
         """Saves if a checkpoint is due. A slow write delays the next one, but never training."""
-        if self._clock() >= self._due_at and (self._writing is None or self._writing.done()):
-            self.save()
+        stall_s = self._capture_s + self._waited_s()
+        least_s = stall_s / _MAX_SHARE if stall_s > _LONG_COPY_S else 0.0
+        is_due = self._is_due or self._clock() >= self._began_at + max(self._every_s, least_s)
+        if is_due and (self._writing is None or self._writing.done()):
+            self.save(is_last=False)
 
-    def save(self) -> None:
+    def save(self, *, is_last: bool = True) -> None:
         """Waits for the previous write, copies the state on this thread and queues its write."""
         if self._writing is not None:
             wait([self._writing])
-        began, self._has_given_way = self._clock(), False
+        self._began_at = self._clock()
+        self._is_due = self._has_given_way = False
         try:
-            self._writing = self._pool.submit(
-                self._write, self._capture(self._path, self.checkpoint_id)
-            )
+            state = self._capture(self._path, self.checkpoint_id, not is_last)
+            self._writing = self._pool.submit(self._write, state)
         except Exception as error:  # A failed checkpoint must not stop training.
             self._on_failure(error)
-        copy_s = self._clock() - began
-        least_s = copy_s / _MAX_SHARE if copy_s > _LONG_COPY_S else 0.0
-        self._due_at = began + max(self._every_s, least_s)
+        self._capture_s = self._clock() - self._began_at
 
     def give_way(self) -> None:
         """Expects the write in flight to fail, since its copy is released, and repeats it soon."""
@@ -85,7 +97,7 @@ class PeriodicWriter:
 
     def make_due(self) -> None:
         """Lets the next `save_if_due` save, however recent the last checkpoint is."""
-        self._due_at = self._clock()
+        self._is_due = True
 
     def close(self) -> None:
         """Waits for the pending write."""
@@ -96,15 +108,27 @@ class PeriodicWriter:
             # A killed process leaves an unfinished file, which may take the room for this one.
             remove_leftovers(self._path, keep=self.checkpoint_id, rank=0)
             write_checkpoint(self._path, state)
-            self.checkpoint_id = index_of(state)["token"]
+            self.checkpoint_id = checkpoint_id_of(state)
             remove_leftovers(self._path, keep=self.checkpoint_id)
         except Exception as error:
-            if not self._has_given_way:
+            if is_torn(error):
+                self.make_due()
+            elif not self._has_given_way:
                 self._on_failure(error)
         else:
             if self._failure is not None:
                 _LOG.info("checkpoints are written again")
             self._failure = None
+            self._check_duration(self._clock() - self._began_at)
+
+    def _check_duration(self, seconds: float) -> None:
+        if seconds > self._stop_timeout_s:
+            self._warn(
+                f"a checkpoint took {seconds:.0f} s, and the stop timeout is "
+                f"{self._stop_timeout_s:g} s, so a stop would lose the last one; set "
+                f"DILOCO_STOP_TIMEOUT_S to {math.ceil(2 * seconds)} or more"
+            )
+            self._stop_timeout_s = math.inf
 
     def _on_failure(self, error: Exception) -> None:
         cause = error.reason if isinstance(error, DilocoError) else type(error)
@@ -117,8 +141,10 @@ def write_checkpoint(path: Location, state: TrainingState) -> None:
     """Creates the folder and writes a state, unless it could not be restored.
 
     Raises:
-        DilocoError: ``NON_FINITE``, or as ``save_training_state``.
+        DilocoError: ``NON_FINITE``, that of a torn copy, or as ``save_training_state``.
     """
+    if state.copying is not None:
+        state.copying.result()
     for key in state.inner:
         if not is_finite(state.inner[key]):
             raise DilocoError(Reason.NON_FINITE, f"{key} is not finite; the last checkpoint stays")

@@ -8,54 +8,54 @@ checkpoint never mixes files of different steps.
 from __future__ import annotations
 
 import functools
-from collections import defaultdict
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final, NotRequired, TypedDict, TypeVar
+from typing import Any, Final, TypedDict, TypeVar
 
 import torch
 
 from learner_client.checkpoint import locations, resharding
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.outline import json_from
-from learner_client.checkpoint.resharding import Box, Kind, Piece, TensorShard, shape_of, whole_box
-from learner_client.checkpoint.training_state import TrainingState, load_training_state
+from learner_client.checkpoint.resharding import Kind, Shape, TensorShard
+from learner_client.checkpoint.training_state import INDEX, TrainingState, load_training_state
 from learner_client.core.prefixes import NO_PREFIXES, prefixes_in
-from learner_client.model.boxes import index_within
+from learner_client.core.rank_table import Column, RankTable, as_tuples
+from learner_client.model.boxes import Box, index_within, intersection, shape_of, whole_box
 from learner_client.model.inner_state import PREFIX, parameter_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
+from learner_client.model.sharding import Holders, Shard, Sharding, sharding_of
 from learner_client.model.views import whole_name
 
-INDEX: Final = "ranks"
-"""Key of the index in ``TrainingState.extra``."""
+_LISTED_INDEX: Final = "ranks"
+"""The key of the index in format 2, which lists every tensor of every rank."""
 
 T = TypeVar("T")
 
 
-class Holding(TypedDict):
-    """The tensors in one rank's file.
+class Index(TypedDict):
+    """The contents of a checkpoint's files.
 
     Attributes:
-        boxes: the rank's shard of each of the model's tensors.
-        inner: the keys of its optimizer state.
-        source: this rank, or one with equal weights and optimizer state. In that case this file
-            has only the buffers.
-        kinds: describes the optimizer state. Release 0.3.0 did not write it, nor the next.
-        is_partitioned: whether the optimizer divides the parameters among the ranks.
+        token: the checkpoint's id.
+        sources: for each rank, itself or one with equal weights and optimizer state. In that case
+            its file has only the buffers.
+        is_partitioned: whether the optimizer divides the parameters among the ranks, if known.
+        boxes: a `RankTable` of each file's shards of the model's tensors.
+        kinds: a `RankTable` that describes each file's optimizer state.
     """
 
-    boxes: dict[str, Box]
-    inner: list[str]
-    source: int
-    kinds: NotRequired[dict[str, Kind]]
-    is_partitioned: NotRequired[bool]
-
-
-class Index(TypedDict):
-    """The checkpoint's id, which the format calls ``token``, and its files' contents by rank."""
-
     token: str
-    ranks: list[Holding]
+    sources: list[int]
+    is_partitioned: bool | None
+    boxes: dict[str, Any]
+    kinds: dict[str, Any]
+
+
+def checkpoint_id_of(main: TrainingState) -> str:
+    """Returns the id in the names of the other ranks' files; empty for a single process."""
+    stored = main.extra.get(INDEX, main.extra.get(_LISTED_INDEX))
+    return "" if stored is None else str(json_from(stored)["token"])
 
 
 def index_of(main: TrainingState) -> Index:
@@ -63,9 +63,29 @@ def index_of(main: TrainingState) -> Index:
     if INDEX in main.extra:
         index: Index = json_from(main.extra[INDEX])
         return index
+    if _LISTED_INDEX in main.extra:
+        return _from_lists(**json_from(main.extra[_LISTED_INDEX]))
     boxes = {name: whole_box(tensor.shape) for name, tensor in main.model.items()}
-    kinds: dict[str, Kind] = {key: (x.shape, "", "") for key, x in main.inner.items()}
-    return Index(token="", ranks=[Holding(boxes=boxes, inner=list(kinds), source=0, kinds=kinds)])
+    kinds = {key: (tuple(x.shape), "", "") for key, x in main.inner.items()}
+    return _from_lists("", [{"source": 0, "boxes": boxes, "kinds": kinds}])
+
+
+def _from_lists(token: str, ranks: Sequence[Mapping[str, Any]]) -> Index:
+    def table(rows: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+        return RankTable.of({k: as_tuples(x) for k, x in row.items()} for row in rows).to_json()
+
+    return Index(
+        token=token,
+        sources=[x["source"] for x in ranks],
+        is_partitioned=ranks[0].get("is_partitioned"),
+        boxes=table(x["boxes"] for x in ranks),
+        kinds=table(x["kinds"] if "kinds" in x else _assumed_kinds(x) for x in ranks),
+    )
+
+
+def _assumed_kinds(rank: Mapping[str, Any]) -> dict[str, Kind]:
+    """State of release 0.3.0 is taken to be like its parameter, until its file shows otherwise."""
+    return {x: (shape_of(rank["boxes"].get(parameter_of(x), ())), "", "") for x in rank["inner"]}
 
 
 def rank_file(main: Location, checkpoint_id: str, rank: int) -> Location:
@@ -100,18 +120,12 @@ class _Renaming:
     """Removes the prefixes of release 0.3.0. With Fabric, only the optimizer's state has them."""
 
     def __init__(self, index: Index, names: Container[str]) -> None:
-        model = {whole_name(name) for x in index["ranks"] for name in x["boxes"]}
-        inner = {whole_name(parameter_of(key)) for x in index["ranks"] for key in x["inner"]}
-        self._model, self._inner = prefixes_in(model, names), prefixes_in(inner, names)
-
-    def holding(self, holding: Holding) -> Holding:
-        """Returns an entry of the index with the model's names."""
-        boxes = _rekeyed(holding["boxes"], self._model.removed)
-        return holding | {
-            "boxes": boxes,
-            "inner": list(map(self._key, holding["inner"])),
-            "kinds": _rekeyed(holding.get("kinds", {}), self._key),
-        }
+        boxes = RankTable[Box](**index["boxes"])
+        kinds = RankTable[Kind](**index["kinds"])
+        self._model = prefixes_in(set(map(whole_name, boxes.names)), names)
+        self._inner = prefixes_in({whole_name(parameter_of(key)) for key in kinds.names}, names)
+        self.boxes = boxes.renamed(self._model.removed)
+        self.kinds = kinds.renamed(self._key)
 
     def state(self, state: TrainingState) -> TrainingState:
         """Returns the contents of a file with the model's names."""
@@ -153,21 +167,20 @@ class ShardReader:
         names: Container[str],
     ) -> None:
         self._renaming = _Renaming(index, names)
-        self._ranks = list(map(self._renaming.holding, index["ranks"]))
-        self.num_ranks = len(self._ranks)
+        self._names = names
+        self._is_partitioned = index["is_partitioned"]
+        self.num_ranks = len(index["sources"])
         self._file_of = functools.partial(rank_file, path, index["token"])
         self._files = {} if main is None else {0: self._renaming.state(main)}
         # With unchanged ranks, these two files suffice, and are on this machine.
         self._rank = rank % self.num_ranks
-        self._source = self._ranks[self._rank]["source"]
-        self._pieces: dict[str, list[Piece]] = defaultdict(list)
-        for writer, holding in enumerate(self._ranks):
-            for name, box in holding["boxes"].items():
-                self._pieces[whole_name(name)].append(Piece(writer, name, box))
-        self.shapes = {
-            name: [max(stop for _, stop in x) for x in zip(*(x.box for x in pieces), strict=True)]
-            for name, pieces in self._pieces.items()
-        }
+        self._source = index["sources"][self._rank]
+        self._holders: dict[str, Holders] = {}
+        self.shapes: dict[str, Shape] = {}
+        describe = functools.cache(_shape_and_sharding)
+        for name, columns in self._renaming.boxes.grouped(whole_name).items():
+            self.shapes[name], sharding = describe(*columns.values())
+            self._holders[name] = Holders(sharding, columns)
 
     def file(self, rank: int | None = None) -> TrainingState:
         """Returns a rank's file; by default that of the reading rank, or of one that it follows."""
@@ -178,72 +191,71 @@ class ShardReader:
 
     def model_tensor(self, name: str, box: Box) -> torch.Tensor:
         """Returns a box of a model's tensor."""
-        return self._assemble("model", self._pieces[name], box)
+        return self._assemble("model", self._holders[name], box)
 
     def inner(
         self, shards: Mapping[str, TensorShard], *, world_size: int, is_partitioned: bool
     ) -> NotedTensors:
         """Returns the optimizer state for these parameters. Raises as `resharding.select`."""
-        source = self._ranks[self._source]
+        boxes = self._renaming.boxes
+        kinds = self._renaming.kinds
+        own_boxes = boxes.row(self._source)
         absent = self.shapes.keys() - {x.name for x in shards.values()}
-        elsewhere = absent if world_size > 1 else set()
-        others = {parameter_of(key) for key in source["inner"]} - shards.keys()
+        # A pipeline saves the state of tied weights under each name, of which one process uses one.
+        elsewhere = {name for name in absent if world_size > 1 or name in self._names}
+        others = {parameter_of(key) for key in kinds.row(self._source)} - shards.keys()
         if (
             world_size == self.num_ranks
-            and is_partitioned == source.get("is_partitioned", is_partitioned)
+            and self._is_partitioned in (None, is_partitioned)
             and not any(whole_name(name) in self.shapes for name in others)
             and all(
-                source["boxes"].get(name) == x.box
-                for name, x in shards.items()
-                if x.name in self.shapes
+                own_boxes.get(name) == x.box for name, x in shards.items() if x.name in self.shapes
             )
         ):
             own = self.file(self._source).inner
             return noted(own, notes_of(own))
-        saved = [
-            {name: self._shard(whole_name(name), box) for name, box in x["boxes"].items()}
-            for x in self._ranks
-        ]
-        wholes = resharding.combine(saved, [_kinds_in(x) for x in self._ranks])
+        wholes = resharding.combine(boxes, kinds, self._whole_of)
         shapes = {key: whole.shape for key, whole in wholes.items()}
         taken = resharding.select(shapes, shards, elsewhere=elsewhere)
-        state = {k: self._assemble("inner", wholes[x].pieces, box) for k, (x, box) in taken.items()}
+        state = {
+            k: self._assemble("inner", wholes[x].holders, box) for k, (x, box) in taken.items()
+        }
         notes = resharding.merged_notes(notes_of(x.inner) for x in self._files.values())
         if notes:
             notes["forms"] = resharding.own_forms(notes["forms"], shards)
         return noted(state, notes)
 
-    def _shard(self, name: str, box: Box) -> TensorShard:
-        return TensorShard(name, self.shapes[name], box)
+    def _whole_of(self, name: str) -> tuple[str, Shape]:
+        return whole_name(name), self.shapes[whole_name(name)]
 
-    def _assemble(self, part: str, pieces: Sequence[Piece], box: Box) -> torch.Tensor:
-        def read(piece: Piece) -> torch.Tensor:
-            tensor: torch.Tensor = getattr(self.file(piece.rank), part)[piece.key]
+    def _assemble(self, part: str, holders: Holders, box: Box) -> torch.Tensor:
+        def read(shard: Shard) -> torch.Tensor:
+            tensor: torch.Tensor = getattr(self.file(shard.rank), part)[holders.name_of(shard)]
             return tensor
 
-        pieces = sorted(
-            pieces, key=lambda x: (x.box != box, x.rank != self._rank, x.rank != self._source)
-        )
-        first = read(pieces[0])
-        if pieces[0].box == box or not first.ndim:
+        shards = self._shards_for(holders.sharding, box)
+        first = read(shards[0])
+        if shards[0].box == box or not first.ndim:
             return first
         result = first.new_empty(shape_of(box))
-        done: list[Box] = []
-        for piece in pieces:
-            both = [[max(a, c), min(b, d)] for (a, b), (c, d) in zip(box, piece.box, strict=True)]
-            if both in done or any(start >= stop for start, stop in both):
+        for shard in shards:
+            if (both := intersection(box, shard.box)) is None:
                 continue
-            if list(read(piece).shape) != shape_of(piece.box):
-                raise resharding.not_reshardable(piece.key)
-            within = functools.partial(index_within, both)
-            result[within(box)] = read(piece)[within(piece.box)]
-            done.append(both)
+            if read(shard).shape != shape_of(shard.box):
+                raise resharding.not_reshardable(holders.name_of(shard))
+            result[index_within(both, box)] = read(shard)[index_within(both, shard.box)]
         return result
 
+    def _shards_for(self, sharding: Sharding, box: Box) -> list[Shard]:
+        """Returns shards that cover a box, at least one, and from the own files if possible."""
+        own = (x for rank in (self._source, self._rank) for x in sharding.by_rank.get(rank, ()))
+        near = {x.box: x for x in own}
+        boxes = [box] if box in near or box in sharding.by_box else sharding.meeting(box)
+        found = [near.get(x) or sharding.by_box[x][0] for x in boxes]
+        return found or [*near.values()] or sharding.shards[:1]
 
-def _kinds_in(holding: Holding) -> dict[str, Kind]:
-    """State of release 0.3.0 is taken to be like its parameter, until its file shows otherwise."""
-    return holding.get("kinds") or {
-        key: (shape_of(holding["boxes"].get(parameter_of(key), [])), "", "")
-        for key in holding["inner"]
-    }
+
+def _shape_and_sharding(*columns: Column[Box]) -> tuple[Shape, Sharding]:
+    sharding = sharding_of(*columns)
+    extents = zip(*(x.box for x in sharding.shards), strict=True)
+    return tuple(max(stop for _, stop in each) for each in extents), sharding

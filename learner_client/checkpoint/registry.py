@@ -25,12 +25,13 @@ from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.checkpoint import resharding
+from learner_client.checkpoint.copier import StateCopier
 from learner_client.checkpoint.generators import capture_rng, check_rng, restore_rng
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, flatten
 from learner_client.checkpoint.rank_files import ShardReader, index_of
-from learner_client.checkpoint.resharding import Box, TensorShard, whole_box
+from learner_client.checkpoint.resharding import TensorShard
 from learner_client.checkpoint.saved_copies import SavedCopies, read_ranges
 from learner_client.checkpoint.stateful import Stateful, StatefulObjects
 from learner_client.checkpoint.training_state import (
@@ -42,10 +43,11 @@ from learner_client.checkpoint.training_state import (
 )
 from learner_client.checkpoint.transfer import Incoming, IncomingTensors, OutgoingTensors
 from learner_client.data.position import DataPosition
+from learner_client.model.boxes import Box, whole_box
 from learner_client.model.device_order import DeviceOrder
 from learner_client.model.handles import Published
 from learner_client.model.inner_state import InnerState, OptimizerState, check_finite, copied
-from learner_client.model.optimizers import has_own_state_dict, layers_of, wrapped_by
+from learner_client.model.optimizers import has_own_state_dict, layers_of, parameters_of, wrapped_by
 from learner_client.model.parameters import plain_name
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.subclasses import is_encoded, plain_copy, write_values
@@ -75,6 +77,7 @@ class Registry:
     Attributes:
         can_save: whether files can hold the states. Peers need only the optimizer.
         objects: the further objects.
+        copier: must settle before the learner writes into the weights or the optimizer.
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
     """
 
@@ -97,6 +100,7 @@ class Registry:
         self._copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         self.saved_copies = SavedCopies()
+        self.copier = StateCopier(optimizers, self._trained)
         named = list((stateful or {}).values())
         layers = (x for each in optimizers for x in layers_of(each))
         self._unsaved = {
@@ -142,6 +146,8 @@ class Registry:
         target: Location,
         keep: str,
         published: Mapping[int, Published],
+        *,
+        may_overlap: bool = False,
     ) -> TrainingState:
         """Copies all but the learner's resume point. Call it on the training thread, between steps.
 
@@ -151,11 +157,12 @@ class Registry:
             target: the file that the caller will write. An island's ranks write beside it.
             keep: the id of the island's checkpoint that is there now.
             published: the copies applied last, of which an island's ranks save their ranges.
+            may_overlap: whether the copy may go on until the next optimizer step.
         """
         self.release()
         weights, extra = self.objects.capture()
         live = self._tensors({*merged, *self._changed_frozen()}) | weights
-        return self._keep(copied(live), self._inner.capture(), extra)
+        return self._copy(live, self._inner_tensors(), extra, may_overlap=may_overlap)
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """Measures what `capture` would copy now, on each rank. It copies nothing."""
@@ -163,6 +170,7 @@ class Registry:
 
     def release(self) -> None:
         """Frees the last result of `capture`. A write that has not read all of it then fails."""
+        self.copier.settle()
         for reference in self._on_host:
             if (tensors := reference()) is not None:
                 tensors.update({name: x.to("meta") for name, x in tensors.items()})
@@ -237,13 +245,36 @@ class Registry:
         check_finite(state)
         return lambda: self._inner.restore(state)
 
-    def _keep(self, model: NotedTensors, inner: Tensors, extra: Tensors) -> TrainingState:
+    @property
+    def _plain_optimizer(self) -> OptimizerState | None:
+        """The optimizer's state, unless the script has its own way to capture it."""
+        capture = getattr(self._inner.capture, "__func__", None)
+        return self._optimizer if capture is OptimizerState.capture else None
+
+    def _inner_tensors(self) -> Tensors:
+        """Returns the live state of a `_plain_optimizer`, and a copy of any other."""
+        plain = self._plain_optimizer
+        return self._inner.capture() if plain is None else plain.live()
+
+    def _trained(self) -> list[torch.Tensor]:
+        state = {} if self._plain_optimizer is None else self._inner_tensors()
+        masters = (x for each in self._optimizers for x in parameters_of(each))
+        return [*self._model.parameters(), *masters, *state.values()]
+
+    def _copy(
+        self, model: Tensors, inner: Tensors, extra: Tensors, *, may_overlap: bool
+    ) -> TrainingState:
+        """Copies live tensors, and the result of `_inner_tensors` unless that is a copy."""
         self.objects.problems |= {
             f"{name} has a state_dict of its own, of which only the state of each parameter is "
             'saved; if it keeps more, also pass it as stateful={"optimizer": optimizer}'
             for name in self._unsaved
         }
-        inner = noted(inner, notes_of(inner))
+        if self._plain_optimizer is None:
+            [model], copying = self.copier.copy(model, may_overlap=may_overlap)
+            inner = noted(inner, notes_of(inner))
+        else:
+            [model, inner], copying = self.copier.copy(model, inner, may_overlap=may_overlap)
         self._on_host = [weakref.ref(model), weakref.ref(inner)]
         return TrainingState(
             model=model,
@@ -252,6 +283,7 @@ class Registry:
             rng=capture_rng(self._devices()),
             data={},
             extra=extra,
+            copying=copying,
         )
 
     def _copied_sizes(self, merged: Collection[str]) -> dict[str, int]:
@@ -308,10 +340,22 @@ class Registry:
         return found
 
     def _names(self) -> set[str]:
-        return set(map(whole_name, _live_tensors(self._model)))
+        tied = (plain_name(x) for x, _ in self._model.named_parameters(remove_duplicate=False))
+        return set(map(whole_name, [*_live_tensors(self._model), *tied]))
 
     def _boxes(self, tensors: Tensors) -> dict[str, Box]:
         return {name: self._box_of(name, tensors[_original(name)]) for name in tensors}
+
+    def _first_name(self, name: str) -> str:
+        """Returns a parameter's name in the whole model. A pipeline stage may use a tied one."""
+        return whole_name(name)
+
+    def _stored_name(self, name: str, saved: Collection[str]) -> str:
+        """Master weights that were not saved take the values of their parameter."""
+        original = _original(name)
+        names = whole_name(original), self._first_name(original)
+        choices = (x + ending for ending in (name.removeprefix(original), "") for x in names)
+        return next((x for x in choices if x in saved), names[0])
 
     def _read(self, reader: ShardReader, extent: Extent) -> Callable[[], None]:
         """Reads and checks this rank's part, and returns the function that restores it."""
@@ -320,10 +364,9 @@ class Registry:
         live = self._tensors(saved) | weights
         boxes, writes, shards = self._boxes(live), [], {}
         for name, tensor in live.items():
-            # Master weights that were not saved must still match the restored parameter.
-            stored = whole_name(name if whole_name(name) in saved else _original(name))
+            stored = self._stored_name(name, saved)
             original = live[_original(name)]
-            if saved.get(stored) == (shape := list(whole_shape(original))):
+            if saved.get(stored) == (shape := whole_shape(original)):
                 writes.append((tensor, reader.model_tensor(stored, boxes[name])))
             elif isinstance(original, nn.Parameter):
                 raise model_mismatch(f"{name} is {saved.get(stored, 'missing')}, here {shape}")

@@ -7,59 +7,54 @@ replicas, is that rank's *own*, and is listed as ``KEY@rank-R/OWN_KEY``.
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from math import prod
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.boxes import disjoint, volume
+from learner_client.core.rank_table import Column, RankTable, cells_of
+from learner_client.model.boxes import Box, disjoint, shape_of, volume, whole_box
 from learner_client.model.inner_state import PREFIX, parameter_of
+from learner_client.model.sharding import Holders, Shard, Sharding
 from learner_client.model.views import whole_name
 
 _LOG: Final = logging.getLogger("learner_client")
 _OWN: Final = "@rank-"
 
-Box = list[list[int]]
-"""Start and stop in each dimension of the whole tensor."""
+Shape = tuple[int, ...]
 
-Kind = tuple[Sequence[int], str, str]
-"""The shape, dtype and digest of a rank's tensor. The digest is empty if it has no replica."""
+Kind = tuple[Shape, str, str]
+"""The shape, dtype and digest of a rank's tensor. The digest may be empty if no replica differs."""
 
 
 class TensorShard(NamedTuple):
     """A rank's box of a tensor, which has this name and shape in the whole model."""
 
     name: str
-    shape: list[int]
-    box: Box
-
-
-class Piece(NamedTuple):
-    """A box of a whole tensor, and a rank's own key for it."""
-
-    rank: int
-    key: str
+    shape: Shape
     box: Box
 
 
 class Whole(NamedTuple):
-    """A whole tensor. Pieces with the same box are verified to be equal."""
+    """A whole tensor. Holders of the same box are verified to be equal."""
 
-    shape: list[int]
+    shape: Shape
     dtype: str
-    pieces: list[Piece]
+    holders: Holders
 
 
-def whole_box(shape: Sequence[int]) -> Box:
-    """Returns the box of a tensor that is not sharded."""
-    return [[0, size] for size in shape]
+class _Held(NamedTuple):
+    """A rank's tensor, and that rank's box of its parameter if that is known."""
 
-
-def shape_of(box: Box) -> list[int]:
-    """Returns the shape of the tensor that holds a box."""
-    return [stop - start for start, stop in box]
+    rank: int
+    name_index: int
+    shape: Shape
+    dtype: str
+    digest: str
+    box: Box | None
 
 
 def renamed(key: str, name: str) -> str:
@@ -69,56 +64,80 @@ def renamed(key: str, name: str) -> str:
 
 
 def combine(
-    shards: Sequence[Mapping[str, TensorShard]], states: Sequence[Mapping[str, Kind]]
+    boxes: RankTable[Box], kinds: RankTable[Kind], whole_of: Callable[[str], tuple[str, Shape]]
 ) -> dict[str, Whole]:
     """Returns the tensors that hold the states of all ranks.
 
     Args:
-        shards: each rank's parameters, by its own names for them.
-        states: each rank's state, by its own keys.
+        boxes: each rank's parameters, by its own names for them.
+        kinds: each rank's state, by its own keys.
+        whole_of: returns the name and shape in the whole model for a name in ``boxes``.
     """
-    alone: dict[str, list[tuple[Whole, TensorShard | None, str]]] = defaultdict(list)
-    for rank, state in enumerate(states):
-        for key, (shape, dtype, digest) in state.items():
-            shard = shards[rank].get(parameter_of(key))
-            own = Whole(list(shape), dtype, [Piece(rank, key, whole_box(shape))])
-            alone[key if shard is None else renamed(key, shard.name)].append((own, shard, digest))
+    keys: dict[tuple[str, Shape], list[str]] = {}
+    for key in kinds.columns:
+        name = parameter_of(key)
+        name, shape = whole_of(name) if name in boxes.columns else (name, ())
+        keys.setdefault((renamed(key, name), shape), []).append(key)
+    divide = functools.cache(_divide)
     found = {}
-    for key, held in alone.items():
-        if (whole := _joined(held)) is not None:
-            found[key] = whole
-        joined = {x[:2] for x in whole.pieces} if whole else set()
-        for own, _, _ in held:
-            if (piece := own.pieces[0])[:2] not in joined:
-                found[f"{key}{_OWN}{piece.rank}/{piece.key}"] = own
+    for (key, shape), own_keys in keys.items():
+        states = tuple(kinds.columns[x] for x in own_keys)
+        parameters = tuple(boxes.columns.get(parameter_of(x)) for x in own_keys)
+        joined, others = divide(states, parameters, shape)
+        if joined is not None:
+            found[key] = Whole(*joined[:2], Holders(joined[2], own_keys))
+        for own, sharding in others:
+            listed = f"{key}{_OWN}{own.rank}/{own_keys[own.name_index]}"
+            found[listed] = Whole(own.shape, own.dtype, Holders(sharding, own_keys))
     return found
 
 
-def _joined(held: Sequence[tuple[Whole, TensorShard | None, str]]) -> Whole | None:
-    """Returns the whole tensor that the first replica of each box forms, if they form one."""
-    first, shard, _ = held[0]
-    if any(own.dtype != first.dtype for own, _, _ in held):
-        return None
-    if shard and first.shape and all(x and own.shape == shape_of(x.box) for own, x, _ in held):
-        shape, boxes = shard.shape, [x.box for _, x, _ in held if x]
-    else:
-        shape, boxes = first.shape, [whole_box(first.shape)] * len(held)
-        is_sharded = any(x and shape_of(x.box) != x.shape for _, x, _ in held)
-        if any(own.shape != shape for own, _, _ in held) or (
-            shape and (is_sharded or len({digest for _, _, digest in held}) > 1)
+def has_own_state(keys: Iterable[str]) -> bool:
+    """Whether `combine` has listed any state as a rank's own."""
+    return any(_OWN in key for key in keys)
+
+
+def _divide(
+    states: Sequence[Column[Kind]], parameters: Sequence[Column[Box] | None], shape: Shape
+) -> tuple[tuple[Shape, str, Sharding] | None, list[tuple[_Held, Sharding]]]:
+    """Divides the ranks' tensors for one key into a whole tensor and those that are their own."""
+    boxes = [{} if x is None else x.by_rank for x in parameters]
+    held = [_Held(rank, i, *kind, boxes[i].get(rank)) for rank, i, kind in cells_of(states)]
+    shape, shards = _joined(held, shape)
+    joined = {(x.rank, x.name_index) for x in shards}
+    others = [
+        (x, Sharding([Shard(whole_box(x.shape), x.rank, x.name_index)]))
+        for x in held
+        if (x.rank, x.name_index) not in joined
+    ]
+    return (shape, held[0].dtype, Sharding(shards)) if shards else None, others
+
+
+def _joined(held: Sequence[_Held], shape: Shape) -> tuple[Shape, list[Shard]]:
+    """Returns the tensor that the first replica of each box forms; no shards if they form none."""
+    first = held[0]
+    if any(x.dtype != first.dtype for x in held):
+        return shape, []
+    boxes = [x.box for x in held if x.box and x.shape == shape_of(x.box)]
+    if len(boxes) < len(held):
+        is_sharded = any(x.box and shape_of(x.box) != shape for x in held)
+        shape = first.shape
+        boxes = [whole_box(shape)] * len(held)
+        if any(x.shape != shape for x in held) or (
+            shape and (is_sharded or len({x.digest for x in held}) > 1)
         ):
-            return None
-    firsts: dict[Any, str] = {}
-    pieces = [
-        own.pieces[0]._replace(box=box)
-        for (own, _, digest), box in zip(held, boxes, strict=True)
-        if firsts.setdefault(tuple(map(tuple, box)), digest) == digest
+            return shape, []
+    firsts: dict[Box, str] = {}
+    shards = [
+        Shard(box, x.rank, x.name_index)
+        for x, box in zip(held, boxes, strict=True)
+        if firsts.setdefault(box, x.digest) == x.digest
     ]
     kept = set(firsts)
     if sum(map(volume, kept)) > prod(shape):  # The replicas are cut differently.
         kept = set(disjoint(firsts))
-        pieces = [x for x in pieces if tuple(map(tuple, x.box)) in kept]
-    return Whole(shape, first.dtype, pieces) if sum(map(volume, kept)) == prod(shape) else None
+        shards = [x for x in shards if x.box in kept]
+    return shape, shards if sum(map(volume, kept)) == prod(shape) else []
 
 
 def select(
@@ -153,9 +172,9 @@ def select(
         elif not writer and parameter_of(key) in names:
             for name in names[parameter_of(key)]:
                 _, whole, box = shards[name]
-                if shape and list(shape) != whole and shape_of(box) != whole:
+                if shape and tuple(shape) != whole and shape_of(box) != whole:
                     raise not_reshardable(key)
-                taken[renamed(key, name)] = key, box if list(shape) == whole else whole_box(shape)
+                taken[renamed(key, name)] = key, box if tuple(shape) == whole else whole_box(shape)
         elif not writer and parameter_of(key) not in elsewhere:
             taken[key] = key, whole_box(shape)
     if differing:

@@ -44,11 +44,16 @@ OBJECT_MARK: Final = "@"
 """Begins the name of every tensor of a further object."""
 COPY_MARK: Final = "#"
 """Follows a parameter's name in the name of a copy of its weights."""
+INDEX: Final = "index"
+"""The key in ``extra`` of an island's index of its files."""
 
 _FORMAT_PREFIX: Final = "checkpoint format "
-_FORMAT_KEY: Final = f"{_FORMAT_PREFIX}2, which needs release 0.3.0 or later"
-"""Marks a state with ``extra``. Earlier releases check no version, but their error quotes the first
-unknown key in alphabetical order, which is this one."""
+_FORMAT_KEYS: Final = {
+    2: f"{_FORMAT_PREFIX}2, which needs release 0.3.0 or later",
+    3: f"{_FORMAT_PREFIX}3, which needs release 0.5.0 or later",
+}
+"""Format 2 has ``extra``, and format 3 an `INDEX` there. Releases before 0.3.0 check no version,
+but their error quotes the first unknown key in alphabetical order, which is one of these."""
 
 _DIGEST: Final = "sha256"
 _HEADER_BYTES: Final = 1024
@@ -80,6 +85,7 @@ class TrainingState:
         data: the position in the training data, as named integers.
         extra: the states of further objects, and an island's index of its files.
         other_ranks: completes when an island's other ranks have written their files.
+        copying: completes when ``model`` and ``inner`` have their values, if they lack any.
     """
 
     model: Tensors
@@ -89,6 +95,7 @@ class TrainingState:
     data: dict[str, int]
     extra: Tensors = field(default_factory=dict)
     other_ranks: Future[None] | None = None
+    copying: Future[None] | None = None
 
     @classmethod
     def capture(
@@ -151,7 +158,8 @@ class TrainingState:
             for name in items
         }
         if self.extra:
-            flat[_FORMAT_KEY] = partial(torch.tensor, [2], device="cpu")
+            version = 3 if INDEX in self.extra else 2
+            flat[_FORMAT_KEYS[version]] = partial(torch.tensor, [version], device="cpu")
         return flat
 
 
@@ -161,7 +169,7 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
     Raises:
         UsageError: ``CONFIG_INVALID`` if it is not such a state, or has a later format.
     """
-    state = {key: value for key, value in state.items() if key != _FORMAT_KEY}
+    state = {key: value for key, value in state.items() if key not in _FORMAT_KEYS.values()}
     if later := [key for key in state if key.startswith(_FORMAT_PREFIX)]:
         raise UsageError(
             Reason.CONFIG_INVALID,
@@ -177,7 +185,7 @@ def training_state_from(state: Mapping[str, torch.Tensor]) -> TrainingState:
         if value.dtype != torch.int64 or value.dim() != 0:
             raise _invalid(f"data.{name} is not an integer")
     data = {name: int(value.item()) for name, value in parts.pop("data").items()}
-    return TrainingState(**parts, data=data, other_ranks=None)
+    return TrainingState(**parts, data=data, other_ranks=None, copying=None)
 
 
 def save_training_state(path: Path | Url | str, state: TrainingState) -> None:

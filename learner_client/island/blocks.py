@@ -18,28 +18,21 @@ from typing import Final, NamedTuple
 from torch import Tensor
 
 from decoupled_diloco.layout import Range
-from learner_client.model.boxes import Box, boxes_between, index_within, volume
+from learner_client.model.boxes import (
+    Box,
+    boxes_between,
+    index_within,
+    intersection,
+    shape_of,
+    volume,
+)
+from learner_client.model.sharding import Holders, Shard
 
 _MAX_IMBALANCE: Final = 9 / 8
 """Ranges whose lengths differ by more keep their owners, who take turns at the longer ones."""
 
-_MAX_COMPARISONS: Final = 20_000
+_MAX_COMPARISONS: Final = 1_000
 """Bounds the search for owners. It gains little where many tensors lie on many ranks."""
-
-
-class Holder(NamedTuple):
-    """A rank, and its name for a tensor. Tied weights have different names on different stages.
-
-    One that is no *source* only receives, as a rank does whose master weights are elsewhere.
-    """
-
-    rank: int
-    name: str
-    is_source: bool = True
-
-
-Holders = Mapping[Box, Sequence[Holder]]
-"""The holders of each box of a tensor. None is empty, and those of sources do not overlap."""
 
 
 class Run(NamedTuple):
@@ -120,70 +113,83 @@ class Vector:
 
         A fragment of one tensor that is sharded by rows then hardly travels at all.
         """
-        sizes, boxes = [x.num_elements for x in ranges], [len(x.placement) for x in self._runs]
-        num_comparisons = sum(boxes) + len(ranges) * max(len(ranges), *boxes)
-        if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_comparisons > _MAX_COMPARISONS:
+        sizes = [x.num_elements for x in ranges]
+        num_shards = sum(len(x.placement.sharding.shards) for x in self._runs)
+        if max(sizes) > _MAX_IMBALANCE * min(sizes) or num_shards > _MAX_COMPARISONS:
             return ranges
-        held = {x: self._count_held(x.start, x.stop) for x in ranges}
+        held = Counter[tuple[Range, int]]()
+        for number, (span, rank, num_elements) in enumerate(self._overlaps(ranges)):
+            if number == _MAX_COMPARISONS:
+                return ranges
+            held[span, rank] += num_elements
         free, owners = {x.shard for x in ranges}, dict[Range, int]()
-        choices = ((-held[x][rank], x.start, rank, x) for x in ranges for rank in free)
-        for *_, rank, span in sorted(choices):
+        for span, rank in sorted(held, key=lambda x: (-held[x], x[0].start, x[1])):
             if rank in free and span not in owners:
                 owners[span] = rank
                 free.remove(rank)
+        owners |= zip([x for x in ranges if x not in owners], sorted(free), strict=True)
         return tuple(x._replace(shard=owners[x]) for x in ranges)
 
     def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
         """Returns a rank's routing, given the start and stop of each owner's range."""
         reads, sources, writes, targets = (defaultdict[int, list[Block]](list) for _ in range(4))
-        own: dict[int, Holders] = {}
-        for owner, (start, stop) in ranges.items():
-            for i in self._runs_within(start, stop):
-                run = self._runs[i]
-                if owner != rank:  # Leaving out the others' boxes keeps large islands fast.
-                    own[i] = own[i] if i in own else _held_by(rank, run.placement)
-                    run = Run(run.box, own[i])
-                for block, holders in _blocks_of(run, self.starts[i], start, stop):
-                    source = _source_among(holders, owner)
-                    for holder in holders:
-                        named = block._replace(name=holder.name)
-                        is_source = holder == source
-                        if holder.rank == rank:
-                            writes[owner].append(named)
-                            reads[owner] += [named] * is_source
-                        if owner == rank:
-                            targets[holder.rank].append(named)
-                            sources[holder.rank] += [named] * is_source
+        for owner, block, is_source in self._held_by(rank, ranges):
+            writes[owner].append(block)
+            reads[owner] += [block] * is_source
         start, stop = ranges.get(rank, (0, 0))
+        for run, shard, block in self._blocks_within(start, stop):
+            targets[shard.rank].append(block)
+            if run.placement.sharding.source_for(shard.box, rank) == shard:
+                sources[shard.rank].append(block)
         blocks = ({k: x for k, x in y.items() if x} for y in (reads, sources, writes, targets))
         return Routing(stop - start, *blocks)
 
-    def _count_held(self, start: int, stop: int) -> Counter[int]:
-        """Returns how many elements of a range each rank holds."""
-        counts = Counter[int]()
+    def _overlaps(self, ranges: Iterable[Range]) -> Iterator[tuple[Range, int, int]]:
+        """Yields the range, the rank and the number of elements of each block of a source."""
+        for span in ranges:
+            for i in self._runs_within(span.start, span.stop):
+                run, at = self._runs[i], self.starts[i]
+                sharding = run.placement.sharding
+                for cut in _cuts(run, span.start - at, span.stop - at):
+                    for box in sharding.meeting(cut):
+                        size = volume(intersection(cut, box) or ())
+                        yield from ((span, x.rank, size) for x in sharding.sources.get(box, ()))
+
+    def _blocks_within(self, start: int, stop: int) -> Iterator[tuple[Run, Shard, Block]]:
+        """Yields all holders' blocks of one range."""
         for i in self._runs_within(start, stop):
-            for block, holders in _blocks_of(self._runs[i], self.starts[i], start, stop):
-                counts.update({x.rank: block.num_elements for x in holders if x.is_source})
-        return counts
+            run = self._runs[i]
+            sharding = run.placement.sharding
+            cuts = _cuts(run, start - self.starts[i], stop - self.starts[i])
+            for box in sorted({x for cut in cuts for x in sharding.meeting(cut)}):
+                for shard in sharding.by_box[box]:
+                    for block in _blocks_of(run, shard, cuts, self.starts[i] - start):
+                        yield run, shard, block
+
+    def _held_by(
+        self, rank: int, ranges: Mapping[int, Sequence[int]]
+    ) -> Iterator[tuple[int, Block, bool]]:
+        """Yields one holder's blocks, each after its owner and before whether it is the source."""
+        if not (spans := sorted((start, stop, owner) for owner, (start, stop) in ranges.items())):
+            return
+        starts, stops, _ = zip(*spans, strict=True)
+        for i in self._runs_within(starts[0], stops[-1]):
+            run, at = self._runs[i], self.starts[i]
+            sharding = run.placement.sharding
+            for shard in sharding.by_rank.get(rank, ()):
+                if (box := intersection(shard.box, run.box)) is None:
+                    continue
+                first = bisect.bisect_right(stops, at + _position(run, (a for a, _ in box)))
+                end = bisect.bisect_right(starts, at + _position(run, (b - 1 for _, b in box)))
+                for start, stop, owner in spans[first:end]:
+                    is_source = sharding.source_for(shard.box, owner) == shard
+                    cuts = _cuts(run, start - at, stop - at)
+                    for block in _blocks_of(run, shard, cuts, at - start):
+                        yield owner, block, is_source
 
     def _runs_within(self, start: int, stop: int) -> range:
         first = bisect.bisect_right(self.starts, start) - 1
         return range(first, bisect.bisect_left(self.starts, stop))
-
-
-def placement_of(held: Iterable[tuple[Holder, Box]]) -> Holders:
-    """Groups the holders of a tensor by their boxes, and leaves out the empty ones."""
-    placement: dict[Box, list[Holder]] = {}
-    for holder, box in held:
-        if volume(box):
-            placement.setdefault(box, []).append(holder)
-    return placement
-
-
-def is_complete(placement: Holders, shape: Sequence[int]) -> bool:
-    """Whether the boxes of the sources add up to a whole tensor."""
-    sizes = (volume(box) for box, each in placement.items() if any(x.is_source for x in each))
-    return sum(sizes) == prod(shape)
 
 
 @lru_cache(maxsize=4096)
@@ -197,29 +203,31 @@ def all_of(blocks: Blocks) -> list[Block]:
     return [block for each in blocks.values() for block in each]
 
 
-def _source_among(holders: Sequence[Holder], owner: int) -> Holder | None:
-    """Returns the owner itself if it can be the source. Otherwise the owners take turns."""
-    sources = [x for x in holders if x.is_source]
-    own = next((x for x in sources if x.rank == owner), None)
-    return own or (sources[owner % len(sources)] if sources else None)
+def _position(run: Run, element: Iterable[int]) -> int:
+    """Returns the position in a run of an element, given by its indices in the whole tensor."""
+    position = 0
+    for index, (start, stop) in zip(element, run.box, strict=True):
+        position = position * (stop - start) + index - start
+    return position
 
 
-def _held_by(rank: int, placement: Holders) -> Holders:
-    return {box: x for box, x in placement.items() if any(holder.rank == rank for holder in x)}
+def _cuts(run: Run, start: int, stop: int) -> list[Box]:
+    """Returns the boxes of the whole tensor that lie between two positions in a run."""
+    shape = shape_of(run.box)
+    return [
+        tuple((a + first, b + first) for (a, b), (first, _) in zip(box, run.box, strict=True))
+        for box in boxes_between(shape, max(start, 0), min(stop, prod(shape)))
+    ]
 
 
-def _blocks_of(
-    run: Run, at: int, start: int, stop: int
-) -> Iterator[tuple[Block, Sequence[Holder]]]:
-    """Yields the nameless blocks of a run at position ``at`` that lie in a range."""
-    shape = tuple(b - a for a, b in run.box)
-    strides = dense_strides(shape)
-    for inner in boxes_between(shape, max(start - at, 0), min(stop - at, prod(shape))):
-        cut = [(a + first, b + first) for (a, b), (first, _) in zip(inner, run.box, strict=True)]
-        for held, holders in run.placement.items():
-            both = [(max(a, c), min(b, d)) for (a, b), (c, d) in zip(cut, held, strict=True)]
-            sizes = tuple(b - a for a, b in both)
-            if all(size > 0 for size in sizes):
-                corner = zip(both, run.box, strides, strict=True)
-                offset = at - start + sum((a - first) * step for (a, _), (first, _), step in corner)
-                yield Block("", index_within(both, held), sizes, strides, offset), holders
+def _blocks_of(run: Run, shard: Shard, cuts: Iterable[Box], at: int) -> Iterator[Block]:
+    """Yields a shard's blocks in the `_cuts` of a range, where the run has position ``at``."""
+    for cut in cuts:
+        if (both := intersection(cut, shard.box)) is not None:
+            yield Block(
+                run.placement.name_of(shard),
+                index_within(both, shard.box),
+                shape_of(both),
+                dense_strides(shape_of(run.box)),
+                at + _position(run, (a for a, _ in both)),
+            )

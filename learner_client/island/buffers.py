@@ -24,9 +24,10 @@ class IslandBuffers(ModuleBuffers):
     def __init__(self, ranks: Ranks, model: nn.Module) -> None:
         super().__init__(model)
         self._ranks = ranks
-        by_rank = ranks.share(super()._sizes())
+        distinct, positions = ranks.share_distinct(super()._sizes())
+        by_rank = {positions.index(i): sizes for i, sizes in enumerate(distinct)}
         self._owners: dict[str, int] = {}
-        for rank, sizes in enumerate(by_rank):
+        for rank, sizes in by_rank.items():
             for name in sizes:
                 self._owners.setdefault(name, rank)
         self._remote_sizes = {

@@ -6,6 +6,7 @@ needs more memory than that.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -13,10 +14,11 @@ import torch
 from torch import Tensor
 
 from learner_client.island import transfers
-from learner_client.island.blocks import Holders, Routing, Run, Vector
+from learner_client.island.blocks import Routing, Run, Vector
 from learner_client.island.calls import Call
 from learner_client.model.boxes import whole_box
 from learner_client.model.buffer_pool import host_vector
+from learner_client.model.sharding import Holders, Sharding
 
 Windows = Sequence[Sequence[int]]
 """Rows of a rank, and the start and stop of its window in bytes."""
@@ -49,7 +51,7 @@ class ByteStream:
         self, rank: int, tensors: Sequence[SpreadTensor], local: Mapping[str, Tensor]
     ) -> None:
         self._rank, self.tensors, self.local = rank, tensors, local
-        self._vector = Vector([_run_of(x) for x in tensors])
+        self._vector = Vector(_runs_of(tensors))
         self.starts = self._vector.starts
 
     def read(self, call: Call, windows: Windows) -> Tensor:
@@ -73,8 +75,17 @@ class ByteStream:
         return tensor.reshape(-1).view(torch.uint8).view(*tensor.shape, tensor.dtype.itemsize)
 
 
-def _run_of(tensor: SpreadTensor) -> Run:
-    """Gives a tensor another dimension for the bytes of an element."""
-    element = (0, tensor.dtype.itemsize)
-    placement = {(*box, element): holders for box, holders in tensor.placement.items()}
-    return Run((*whole_box(tensor.shape), element), placement)
+def _runs_of(tensors: Sequence[SpreadTensor]) -> list[Run]:
+    """Gives each tensor another dimension for the bytes of an element."""
+
+    @functools.cache
+    def in_bytes(sharding: Sharding, size: int) -> Sharding:
+        return Sharding(x._replace(box=(*x.box, (0, size))) for x in sharding.shards)
+
+    return [
+        Run(
+            whole_box((*shape, dtype.itemsize)),
+            Holders(in_bytes(placement.sharding, dtype.itemsize), placement.names),
+        )
+        for _, shape, dtype, placement in tensors
+    ]

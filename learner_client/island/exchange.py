@@ -174,7 +174,7 @@ class FragmentExchange:
         runs = [
             Run(whole_box(self._model.specs[name].shape), placement)
             for name, placement in self._model.placements.items()
-            if not all(x.is_source for holders in placement.values() for x in holders)
+            if placement.sharding.has_receivers
         ]
         vector = Vector(runs)
         rank = self._rank

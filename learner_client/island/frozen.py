@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 
 import torch
@@ -9,6 +10,7 @@ from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.core.progress import note_progress
+from learner_client.core.rank_table import Column, cells_of
 from learner_client.island.byte_streams import ByteStream, SpreadTensor, Windows
 from learner_client.island.calls import Call, Calls
 from learner_client.island.messages import Message
@@ -28,20 +30,19 @@ class IslandFrozen:
     ) -> None:
         self._calls, self._model, self._own = calls, model, own.frozen
         is_spread = {name: isinstance(x, DTensor | View) for name, x in own.frozen.items()}
-        rows = ranks.share((is_spread, own.shares_frozen))
-        self._is_shared = all(is_shared for names, is_shared in rows if names)
-        holders: dict[str, list[tuple[int, str]]] = {}
-        spread: dict[str, None] = {}
-        for rank, (names, _) in enumerate(rows):
-            for local, is_sharded in names.items():
-                if not is_sharded:
-                    holders.setdefault(model.name_of(local), []).append((rank, local))
-                elif model.name_of(local) in model.specs:  # Others cannot be read.
-                    spread[model.name_of(local)] = None
-        turns = [(name, x[i % len(x)]) for i, (name, x) in enumerate(holders.items())]
-        self._whole = {name: local for name, (rank, local) in turns if rank == ranks.rank}
-        self._spread = [self._spread_tensor(name) for name in spread]
-        self._names = list(dict.fromkeys(model.name_of(x) for names, _ in rows for x in names))
+        tensors = ranks.share_table(is_spread).grouped(model.name_of)
+        self._is_shared = all(ranks.share(own.shares_frozen or not own.frozen))
+        self._names = list(tensors)
+        self._whole: dict[str, str] = {}
+        self._spread: list[SpreadTensor] = []
+        whole_holders = functools.cache(_whole_holders)
+        for turn, (name, columns) in enumerate(tensors.items()):
+            if holders := whole_holders(*columns.values()):
+                rank, name_index = holders[turn % len(holders)]
+                if rank == ranks.rank:
+                    self._whole[name] = list(columns)[name_index]
+            elif name in model.specs:  # Others cannot be read.
+                self._spread.append(self._spread_tensor(name))
         self._stream: ByteStream | None = None
         calls.jobs |= {"hash whole": self._hash_whole, "hash spread": self._hash_spread}
 
@@ -85,6 +86,10 @@ class IslandFrozen:
         return _digests(
             {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
         )
+
+
+def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:
+    return [(rank, i) for rank, i, is_spread in cells_of(columns) if not is_spread]
 
 
 def _digests(tensors: Mapping[str, torch.Tensor]) -> Message:

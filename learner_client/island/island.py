@@ -220,7 +220,7 @@ class Island(Participant):
 
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
-        self._parameters.settle()
+        self._settle()
         if self._saves_at_stop:
             try:
                 self._ranks.meet("close")
@@ -232,6 +232,12 @@ class Island(Participant):
         self._leave(reason, timeout_s)
         if termination.is_requested():
             termination.end_together(self._meet_at_exit)
+
+    def _settle(self) -> None:
+        """Makes this rank's state ready to be read and written."""
+        if self._registry is not None:
+            self._registry.copier.settle()
+        self._parameters.settle()
 
     def _meet_at_exit(self) -> None:
         with contextlib.suppress(DilocoError):  # A rank has ended already.
@@ -269,7 +275,7 @@ class Island(Participant):
 
     def _call(self, name: str, work: Callable[[Session], T]) -> T:
         self._ranks.meet(name)
-        self._parameters.settle()
+        self._settle()
         result, state = self._ranks.on_root(
             lambda: (work(self._root), self._state()), may_wait=True
         )
@@ -278,7 +284,7 @@ class Island(Participant):
         return result
 
     def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
-        self._parameters.settle()
+        self._settle()
         starts = None if note.starts == self._sent_starts else note.starts
         self._sent_starts = note.starts
         replicas = self._parameters.replicas

@@ -100,7 +100,7 @@ class IslandParameters(DividedModel):
         )
         is_checked = bool(options.get("check_updates", True))
         self.replicas = ReplicaCheck(ranks, own, self.model, parts, is_on=is_checked)
-        described = ranks.share(describe_names(model).to_json())
+        described, _ = ranks.share_distinct(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
         exchange = FragmentExchange(calls, own, self.model)

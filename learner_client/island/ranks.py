@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 import torch.distributed as dist
+import xxhash
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.core.rank_table import RankTable, V, split_row
 from learner_client.island.frames import (
     decode_error,
     encode_error,
@@ -95,13 +98,45 @@ class Ranks:
         return other
 
     def share(self, value: T) -> list[T]:
-        """Returns every rank's JSON value, by rank. A collective."""
+        """Returns every rank's JSON value, by rank. A collective.
+
+        For a value that grows with the model, use `share_distinct` or `share_table`.
+        """
         frame = frame_of(value).ljust(_HEAD_BYTES)
         frames = self._all_gather(frame[:_HEAD_BYTES])
         longest = max(map(size_of, frames))
         if longest > _HEAD_BYTES:
             frames = self._all_gather(frame.ljust(longest))
         return [value_of(x) for x in frames]
+
+    def share_distinct(self, value: T) -> tuple[list[T], list[int]]:
+        """Like `share`, but a value that several ranks have travels and is decoded only once.
+
+        Returns:
+            The distinct values in the order of their first ranks, and each rank's position there.
+        """
+        frame = frame_of(value)
+        rows = self.share((xxhash.xxh3_128_hexdigest(frame), len(frame)))
+        sizes = dict(rows)
+        numbers = {digest: number for number, digest in enumerate(sizes)}
+        positions = [numbers[digest] for digest, _ in rows]
+        starts = list(itertools.accumulate(sizes.values(), initial=0))
+        frames = bytearray(starts[-1])
+        if positions.index(own := positions[self.rank]) == self.rank:
+            frames[starts[own] : starts[own + 1]] = frame
+        self._all_reduce(frames)
+        return [value_of(frames[a:b]) for a, b in itertools.pairwise(starts)], positions
+
+    def share_table(self, own: Mapping[str, V]) -> RankTable[V]:
+        """Returns every rank's value for each of its tensors. A collective."""
+        pattern, values = split_row(own)
+        distinct, positions = self.share_distinct(values)
+        return RankTable(*self.share_distinct(pattern), [distinct[x] for x in positions])
+
+    def broadcast(self, value: T | None) -> T:
+        """Returns rank 0's value. Unlike a command, rank 0 need not send it to each rank itself."""
+        distinct, _ = self.share_distinct(value if self.is_root else None)
+        return cast(T, distinct[ROOT_RANK])
 
     def meet(self, call: str) -> None:
         """Waits for all ranks. All raise ``UsageError`` if they are in different calls."""
@@ -220,6 +255,11 @@ class Ranks:
         finally:
             done.set()
             thread.join()
+
+    def _all_reduce(self, data: bytearray) -> None:
+        """Fills in the other ranks' parts. Each byte is zero on all ranks but one."""
+        with reaching_ranks():
+            dist.all_reduce(tensor_of(data), group=self.group)
 
     def _all_gather(self, frame: bytearray) -> list[bytearray]:
         frames = [bytearray(len(frame)) for _ in range(self.world_size)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import secrets
 import socket
 import threading
@@ -22,13 +23,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.urls import path_or_url
 from learner_client.checkpoint import resharding
+from learner_client.checkpoint.checksums import digest_of_values, digests_of
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import CopyNeed
 from learner_client.checkpoint.outline import Tensors, json_tensor
 from learner_client.checkpoint.periodic import write_checkpoint
 from learner_client.checkpoint.rank_files import (
-    INDEX,
-    Holding,
     Index,
     ShardReader,
     index_of,
@@ -36,31 +36,24 @@ from learner_client.checkpoint.rank_files import (
     remove_leftovers,
 )
 from learner_client.checkpoint.registry import Extent, Registry
-from learner_client.checkpoint.resharding import (
-    Box,
-    Kind,
-    Piece,
-    TensorShard,
-    Whole,
-    renamed,
-    shape_of,
-)
-from learner_client.checkpoint.training_state import COPY_MARK, OBJECT_MARK, TrainingState
+from learner_client.checkpoint.resharding import Kind, Shape, TensorShard, Whole
+from learner_client.checkpoint.training_state import COPY_MARK, INDEX, OBJECT_MARK, TrainingState
 from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
-from learner_client.island.blocks import Holder, placement_of
+from learner_client.core.rank_table import RankTable
 from learner_client.island.byte_streams import ByteStream, SpreadTensor
 from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.saved_copies import IslandCopies, Numbered
+from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers
+from learner_client.model.boxes import Box, shape_of, volume
 from learner_client.model.handles import Published
-from learner_client.model.inner_state import OptimizerState, copied, parameter_of
+from learner_client.model.inner_state import copied, parameter_of
 from learner_client.model.placed import PlacedModel
 from learner_client.model.safetensors_io import NotedTensors, Spec, notes_of
-from learner_client.model.subclasses import plain_copy
-from learner_client.model.tensors import bytes_of, local_tensor
+from learner_client.model.sharding import Holders, Sharding, sharding_of
 from learner_client.model.views import box_of
 
 T = TypeVar("T")
@@ -87,20 +80,15 @@ class IslandRegistry(Registry):
         self._calls, self._transfers = calls, StateTransfers(calls, parameters.carrier)
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole = model = parameters.model
-        self._shards: list[dict[str, TensorShard]] = [{} for _ in range(ranks.world_size)]
-        for name, placement in model.placements.items():
-            for box, holders in placement.items():
-                for rank, own_name, _ in holders:
-                    self._shards[rank][own_name] = self._shard(name, box)
-        described = repr([self._is_partitioned, *(sorted(x.items()) for x in self._shards)])
-        self._layout = xxhash.xxh3_128_hexdigest(described.encode())
-        self._own = {name: self._shard(model.name_of(name), x) for name, x in model.boxes.items()}
+        self._own = {k: TensorShard(*self._whole_of(k), box) for k, box in model.boxes.items()}
+        self._always_merged = {x.name for x in model.tensors}
         for_files = self._measure, self._save, self._load
         for order in (*for_files, self._give, self._expect, self._take, self._repair):
             ranks.orders[order.__name__] = order
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
+        self.copier.close()
         self._pool.shutdown()
 
     # -- on rank 0; see `Registry` -----------------------------------------------------------
@@ -116,22 +104,25 @@ class IslandRegistry(Registry):
         target: Location,
         keep: str,
         published: Mapping[int, Published],
+        *,
+        may_overlap: bool = False,
     ) -> TrainingState:
         """See `Registry`. The other ranks start to write their files."""
         released = self._calls.held.take_released()
         checkpoint_id = secrets.token_hex(6)
         copies = self.saved_copies.numbered(published)
+        frozen = self._frozen_among(merged)
         return self._on_all(
-            self._save, list(merged), str(target), checkpoint_id, keep, released, copies
+            self._save, frozen, str(target), checkpoint_id, keep, released, copies, may_overlap
         )
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """See `Registry`."""
-        return self._on_all(self._measure, list(merged))
+        return self._on_all(self._measure, self._frozen_among(merged))
 
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """See `Registry`."""
-        self._on_all(self._load, index_of(main), str(path), extent, main=main)
+        self._on_all(self._load, str(path), extent, index=index_of(main), main=main)
         self._calls.run("refresh")
 
     @property
@@ -153,7 +144,7 @@ class IslandRegistry(Registry):
             self._check_not_empty([name for name, _, _ in specs])
             rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
             number = self._calls.held.number(self._calls.held.add(state))
-            self._on_all(self._expect, number, rows, state.notes)
+            self._on_all(self._expect, number, header=(rows, state.notes))
 
         return self._transfers.incoming(header, max_bytes, expect)
 
@@ -165,15 +156,21 @@ class IslandRegistry(Registry):
         """See `Registry`."""
         self._on_all(self._repair)
 
+    def _frozen_among(self, merged: Collection[str]) -> list[str]:
+        """Leaves out the names that all ranks know, since rank 0 sends a command to each."""
+        return [name for name in merged if name not in self._always_merged]
+
     def _on_all(self, order: Callable[..., T], *arguments: object, **own: object) -> T:
         with self._ranks.order(order.__name__, *arguments):
             return order(*arguments, **own)
 
     # -- on every rank: files --------------------------------------------------------------
 
-    def _measure(self, merged: list[str]) -> list[CopyNeed]:
-        sizes = self._copied_sizes(merged)
-        place = _digest_of(socket.gethostname(), sorted(self._own.items()), sorted(sizes.items()))
+    def _measure(self, frozen: list[str]) -> list[CopyNeed]:
+        sizes = self._copied_sizes(self._always_merged.union(frozen))
+        place = digest_of_values(
+            socket.gethostname(), sorted(self._own.items()), sorted(sizes.items())
+        )
         rows = self._ranks.share((place, sum(sizes.values()), machine.memory_groups()))
         places = [x for x, _, _ in rows]
         # As in `_save`, only the first of a machine's equal ranks makes a copy.
@@ -184,38 +181,34 @@ class IslandRegistry(Registry):
 
     def _save(  # noqa: PLR0917 - orders are called by position
         self,
-        merged: list[str],
+        frozen: list[str],
         target: str,
         checkpoint_id: str,
         keep: str,
         released: list[int],
         published: Numbered,
+        may_overlap: bool,
     ) -> TrainingState:
         self._free(released)
         weights, extra = self.objects.capture()
-        changed = self._ranks.share(sorted(self._on_each(self._changed_frozen)))
-        live = self._on_each(lambda: self._tensors(set(merged).union(*changed)) | weights)
+        changed, _ = self._ranks.share_distinct(sorted(self._on_each(self._changed_frozen)))
+        merged = self._always_merged.union(frozen, *changed)
+        live = self._on_each(lambda: self._tensors(merged) | weights)
         boxes = self._on_each(lambda: self._boxes(live))
-        inner, copy = self._on_each(self._live_inner)
-        kinds = self._on_each(lambda: self._kinds(inner))
+        inner, kinds = self._described_inner()
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
-        # Equal ranks are saved once per machine, since machines may not share a disk.
-        place = _digest_of(socket.gethostname(), boxes, kinds, notes_of(inner))
-        has_twin = self._ranks.share(place).count(place) > 1
-        heavy = [x for name, x in live.items() if has_twin and name not in buffers]
-        places = self._ranks.share(self._on_each(lambda: _digest_of(place, *heavy)))
-        if (source := places.index(places[self._rank])) != self._rank:
+        heavy = [x for name, x in live.items() if name not in buffers]
+        if (source := self._first_equal_rank((boxes, kinds, notes_of(inner)), heavy)) != self._rank:
             live, inner, kinds = buffers, {}, {}
-        state = self._on_each(lambda: self._keep(copied(live), copy(inner), extra))
+        state = self._on_each(lambda: self._copy(live, inner, extra, may_overlap=may_overlap))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
-        holding = Holding(
-            boxes={name: boxes[name] for name in live},
-            inner=list(kinds),
-            source=source,
-            kinds=kinds,
+        index = Index(
+            token=checkpoint_id,
+            sources=self._ranks.share(source),
             is_partitioned=self._is_partitioned,
+            boxes=self._ranks.share_table({name: boxes[name] for name in live}).to_json(),
+            kinds=self._ranks.share_table(kinds).to_json(),
         )
-        index = Index(token=checkpoint_id, ranks=self._ranks.share(holding))
 
         def write() -> None:
             if not self._ranks.is_root:
@@ -226,12 +219,27 @@ class IslandRegistry(Registry):
         written = self._pool.submit(self._background.on_each, write)
         return replace(state, extra=extra | {INDEX: json_tensor(index)}, other_ranks=written)
 
+    def _first_equal_rank(self, description: object, weights: list[Tensor]) -> int:
+        """Equal ranks are saved once per machine, since machines may not share a disk."""
+        place = digest_of_values(socket.gethostname(), description)
+        has_twin = self._ranks.share(place).count(place) > 1
+        place = digest_of_values(
+            place, self._on_each(lambda: digests_of(weights if has_twin else []))
+        )
+        return self._ranks.share(place).index(place)
+
     def _load(
-        self, index: Index, path: str, extent: Extent, main: TrainingState | None = None
+        self,
+        path: str,
+        extent: Extent,
+        index: Index | None = None,
+        main: TrainingState | None = None,
     ) -> None:
+        shared = self._ranks.broadcast(index)
+
         def read() -> Callable[[], None]:
             with self._sharing_progress():
-                reader = ShardReader(path_or_url(path), index, self._rank, main, self._names())
+                reader = ShardReader(path_or_url(path), shared, self._rank, main, self._names())
                 return self._read(reader, extent)
 
         if isinstance(self._model, PlacedModel):
@@ -266,31 +274,29 @@ class IslandRegistry(Registry):
         """Keeps this rank's part of the state as a stream, and returns the notes for the peer."""
         with self._calls.in_order():
             self._free(released)
-            inner, copy = self._on_each(self._live_inner)
-            notes = dict(notes_of(inner))
-            notes["forms"] = {self._whole_key(k): x for k, x in notes.get("forms", {}).items()}
-            rows = self._ranks.share((self._own, self._on_each(lambda: self._kinds(inner)), notes))
-            shards = [{name: TensorShard(*x) for name, x in own.items()} for own, _, _ in rows]
-            wholes = resharding.combine(shards, [kinds for _, kinds, _ in rows])
-            given = {key: _one_per_box(key, whole) for key, whole in wholes.items()}
-            keys = [x.key for whole in given.values() for x in whole.pieces if x.rank == self._rank]
-            state = self._on_each(lambda: copy({key: inner[key] for key in keys}))
+            inner, kinds = self._described_inner()
+            boxes = self._ranks.share_table(self._whole.boxes)
+            wholes = resharding.combine(boxes, self._ranks.share_table(kinds), self._whole_of)
+            given = _one_per_box(wholes)
+            own = {k: inner[k] for x in given.values() for k in x.holders.boxes_of(self._rank)}
+            state = self._on_each(lambda: own if self._plain_optimizer is None else copied(own))
             order = sorted(given, key=lambda key: -getattr(torch, given[key].dtype).itemsize)
             self._hold(number, {key: given[key] for key in order}, state)
-        holders = {
-            key: ranks
-            for key, whole in wholes.items()
-            if len(ranks := sorted({x.rank for x in whole.pieces}))
-            < sum(parameter_of(whole.pieces[0].key) in own for own in shards)
-        }
-        notes = resharding.merged_notes(own for _, _, own in rows)
-        return notes | {"layout": self._layout, "holders": holders}
+        notes = dict(notes_of(inner))
+        notes["forms"] = {whole_key(self._whole, k): x for k, x in notes.get("forms", {}).items()}
+        distinct, _ = self._ranks.share_distinct(notes)
+        holders = _partial_holders(wholes, boxes)
+        needs_layout = self._ranks.is_root and (holders or resharding.has_own_state(wholes))
+        layout = self._layout if needs_layout else ""
+        return resharding.merged_notes(distinct) | {"layout": layout, "holders": holders}
 
-    def _expect(self, number: int, specs: Sequence[Sequence[Any]], notes: Any) -> None:  # noqa: ANN401 - JSON
-        """Allocates this rank's part of a peer's state."""
+    def _expect(self, number: int, header: tuple[Any, Any] | None = None) -> None:
+        """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
+        specs, notes = self._ranks.broadcast(header)
+        kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
 
         def select() -> dict[str, tuple[str, Box]]:
-            rank = self._rank if notes.get("layout") == self._layout else None
+            rank = self._rank if notes.get("layout") and notes["layout"] == self._layout else None
             holders = {} if rank is None else notes["holders"]
             shapes = {key: x for key, x, _ in specs if rank in holders.get(key, [rank])}
             stepped = self._own if self._optimizer is None else self._optimizer.local_names()
@@ -300,19 +306,46 @@ class IslandRegistry(Registry):
         def allocate() -> NotedTensors:
             state = NotedTensors()
             for key, (listed, box) in taken.items():
-                dtype = getattr(torch, wholes[listed].dtype)
+                dtype = getattr(torch, kinds[listed][1])
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
             forms = resharding.own_forms(notes.get("forms", {}), self._own)
             state.notes, state.is_disposable = notes | {"forms": forms}, True
             return state
 
         with self._calls.in_order():
-            wholes = {key: Whole(shape, dtype, []) for key, shape, dtype in specs}
             taken = self._on_each(select)
-            for rank, each in enumerate(self._ranks.share(taken)):
-                for key, (listed, box) in each.items():
-                    wholes[listed].pieces.append(Piece(rank, key, box))
+            takers = self._share_takers(taken)
+            nobody = Holders(Sharding([]), [])
+            wholes = {key: Whole(*x, takers.get(key, nobody)) for key, x in kinds.items()}
             self._hold(number, wholes, self._on_each(allocate))
+
+    def _share_takers(self, taken: Mapping[str, tuple[str, Box]]) -> dict[str, Holders]:
+        """Returns who takes each tensor, given this rank's result of `resharding.select`."""
+        table = self._ranks.share_table({f"{k}\n{x}": box for k, (x, box) in taken.items()})
+        shared = functools.cache(sharding_of)
+        return {
+            listed: Holders(shared(*columns.values()), (x.partition("\n")[0] for x in columns))
+            for listed, columns in table.grouped(lambda x: x.partition("\n")[2]).items()
+        }
+
+    @functools.cached_property
+    def _layout(self) -> str:
+        """A digest of all ranks' shards, as release 0.4.0 computes it.
+
+        It visits every tensor of every rank, and only state that differs by rank needs it.
+        """
+        digest = xxhash.xxh3_128(f"[{self._is_partitioned}".encode())
+        for rank in range(self._world_size):
+            shards = sorted(
+                (own, name, list(self._whole.specs[name].shape), list(map(list, box)))
+                for name, holders in self._whole.placements.items()
+                for own, box in holders.boxes_of(rank).items()
+                if volume(box)
+            )
+            rows = ("({!r}, TensorShard(name={!r}, shape={}, box={}))".format(*x) for x in shards)
+            digest.update(f", [{', '.join(rows)}]".encode())
+        digest.update(b"]")
+        return digest.hexdigest()
 
     def _take(self, number: int) -> None:
         with self._calls.in_order():
@@ -325,46 +358,29 @@ class IslandRegistry(Registry):
     # -- on every rank: shared -------------------------------------------------------------
 
     def _box_of(self, name: str, tensor: Tensor) -> Box:
-        return [list(extent) for extent in box_of(name, tensor)]
+        return box_of(name, tensor)
 
-    def _shard(self, name: str, box: Sequence[Sequence[int]]) -> TensorShard:
-        return TensorShard(name, list(self._whole.specs[name].shape), list(map(list, box)))
+    def _first_name(self, name: str) -> str:
+        return self._whole.name_of(name)
 
-    def _whole_key(self, key: str) -> str:
-        return renamed(key, self._whole.name_of(parameter_of(key)))
+    def _whole_of(self, name: str) -> tuple[str, Shape]:
+        spec = self._whole.specs[self._whole.name_of(name)]
+        return spec.name, spec.shape
 
     def _free(self, released: list[int]) -> None:
         """Frees the copies of the last checkpoint and the last donation."""
         self.release()
         self._calls.held.drop(released)
 
-    def _live_inner(self) -> tuple[Tensors, Callable[[Tensors], Tensors]]:
-        """Returns the optimizer's state, uncopied if possible, and the way to copy parts of it."""
-        if self._optimizer is not None and type(self._inner).capture is OptimizerState.capture:
-            return self._optimizer.live(), copied
-        return self._inner.capture(), lambda state: state
-
-    def _kinds(self, state: Tensors) -> dict[str, Kind]:
-        """Describes a state. It reads the tensors of which another rank may have a replica."""
-
-        def digest(key: str, tensor: Tensor) -> str:
-            name = parameter_of(key)
-            if name in self._own and list(tensor.shape) == shape_of(self._own[name].box) != []:
-                placement = self._whole.placements[self._own[name].name]
-                if len(placement.get(self._whole.boxes[name], ())) < 2:
-                    return ""
-            return _digest_of(tensor)
-
-        local = {key: local_tensor(x) for key, x in state.items()}
-        return {key: (x.shape, _name_of(x.dtype), digest(key, x)) for key, x in local.items()}
+    def _described_inner(self) -> tuple[Tensors, dict[str, Kind]]:
+        inner = self._on_each(self._inner_tensors)
+        return inner, self._on_each(lambda: StateKinds(self._ranks, self._whole, inner)).compare()
 
     def _hold(self, number: int, wholes: Mapping[str, Whole], own: Tensors) -> None:
-        tensors = []
-        for key, (shape, dtype, pieces) in wholes.items():
-            held = ((Holder(x.rank, x.key), tuple((a, b) for a, b in x.box)) for x in pieces)
-            tensors.append(
-                SpreadTensor(key, tuple(shape), getattr(torch, dtype), placement_of(held))
-            )
+        tensors = [
+            SpreadTensor(key, shape, getattr(torch, dtype), holders)
+            for key, (shape, dtype, holders) in wholes.items()
+        ]
         self._calls.held.shares[number] = ByteStream(self._rank, tensors, own)
 
     def _on_each(self, work: Callable[[], T]) -> T:
@@ -383,23 +399,33 @@ class IslandRegistry(Registry):
         return self._ranks.on_each(guarded)
 
 
-def _one_per_box(key: str, whole: Whole) -> Whole:
+def _one_per_box(wholes: Mapping[str, Whole]) -> dict[str, Whole]:
     """Picks one of each box's replicas. They take turns from tensor to tensor."""
-    replicas: dict[str, list[Piece]] = {}
-    for piece in whole.pieces:
-        replicas.setdefault(str(piece.box), []).append(piece)
-    turn = zlib.crc32(key.encode())
-    return whole._replace(pieces=[x[turn % len(x)] for x in replicas.values()])
+
+    @functools.cache
+    def turns_of(sharding: Sharding) -> list[Sharding]:
+        replicas = sharding.by_box.values()
+        turns = range(max(map(len, replicas), default=1))
+        return [Sharding(x[turn % len(x)] for x in replicas) for turn in turns]
+
+    picked = {}
+    for key, whole in wholes.items():
+        turns = turns_of(whole.holders.sharding)
+        # A scalar is not worth a turn.
+        turn = zlib.crc32(key.encode()) % len(turns) if whole.shape else 0
+        picked[key] = whole._replace(holders=Holders(turns[turn], whole.holders.names))
+    return picked
 
 
-def _digest_of(*values: object) -> str:
-    """Hashes plain values and this rank's part of tensors, copying one tensor at a time."""
-    digest = xxhash.xxh3_128()
-    for value in values:
-        note_progress()
-        is_tensor = isinstance(value, Tensor)
-        digest.update(bytes_of(plain_copy(value).view(-1)) if is_tensor else repr(value).encode())  # type: ignore[arg-type]
-    return digest.hexdigest()
+def _partial_holders(wholes: Mapping[str, Whole], boxes: RankTable[Box]) -> dict[str, list[int]]:
+    """Returns the ranks of each tensor that only some holders of its parameter have."""
+    found = {}
+    for key, (_, _, holders) in wholes.items():
+        sharding = holders.sharding
+        parameter = boxes.columns.get(parameter_of(holders.name_of(sharding.shards[0])))
+        if parameter is not None and len(sharding.by_rank) < len(parameter.by_rank):
+            found[key] = sorted(sharding.by_rank)
+    return found
 
 
 def _is_buffer(name: str, tensor: Tensor) -> bool:

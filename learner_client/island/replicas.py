@@ -24,12 +24,12 @@ from torch.utils._pytree import tree_leaves
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Floats
-from learner_client.island.blocks import Holder
 from learner_client.island.ranks import GROUP_NAME, Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.devices import LateCopy
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters
+from learner_client.model.sharding import Holder
 from learner_client.model.tensors import local_tensor, spread_elements
 from learner_client.model.views import View, whole_name
 
@@ -101,8 +101,12 @@ class ReplicaCheck:
         ignored = _ignored_by_ddp(parts)
         self._ignored = {name for name in plain if own.named[name] in ignored}
         checked = plain if _leads_ddp(parts) else sorted(self._ignored)
-        by_rank = list(map(set, ranks.share(checked if is_on else [])))
-        wanted = {whole_name(name) for names in by_rank[1:] for name in names}
+        distinct, positions = ranks.share_distinct(
+            [name for name in checked if is_on and model.has_replicas(name)]
+        )
+        sets = list(map(set, distinct))
+        by_rank = [sets[x] for x in positions]
+        wanted = {whole_name(name) for x in set(positions[1:]) for name in sets[x]}
         self._pairs = [
             (found[0], other)
             for name, spec in model.specs.items()
@@ -319,16 +323,22 @@ def _reached(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
 def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
     """The join does not overwrite frozen weights that the run only compares. A collective."""
     fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
-    digests = ranks.share({x: _digest_of(own.named[x]) for x in fixed})
-    for name, placement in model.placements.items() if ranks.is_root else ():
-        for holders in placement.values():
-            if len({digests[x.rank].get(x.name) for x in holders} - {None, ""}) > 1:
-                _LOG.warning(
-                    "the frozen parameter %r differs between the ranks, and is not made equal; "
-                    'load it on every rank, or pass frozen_weights="shared"',
-                    name,
-                )
-                return
+    rows, _ = ranks.share_distinct(
+        [
+            (x, repr(model.boxes[x]), _digest_of(own.named[x]))
+            for x in fixed
+            if model.has_replicas(x)
+        ]
+    )
+    firsts: dict[tuple[str, str], str] = {}
+    for name, box, digest in (x for row in rows for x in row) if ranks.is_root else ():
+        if digest and firsts.setdefault((model.name_of(name), box), digest) != digest:
+            _LOG.warning(
+                "the frozen parameter %r differs between the ranks, and is not made equal; "
+                'load it on every rank, or pass frozen_weights="shared"',
+                model.name_of(name),
+            )
+            return
 
 
 def _leads_ddp(parts: Sequence[nn.Module]) -> bool:

@@ -1,35 +1,59 @@
-"""Combines the parameters of all ranks into the description of one whole model."""
+"""Combines the parameters of all ranks into the description of one whole model.
+
+Parameters that every rank describes alike, as those of equal layers, are combined only once.
+"""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import functools
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import prod
 from typing import Any, NamedTuple
 
 import torch
 from torch.distributed.fsdp import FullyShardedDataParallel
-from torch.distributed.tensor import DTensor
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
-from learner_client.island.blocks import Holder, Holders, is_complete, placement_of
+from learner_client.checkpoint.checksums import digest_of_values
+from learner_client.core.rank_table import Column, cells_of
 from learner_client.island.ranks import Ranks
-from learner_client.model.boxes import Box, disjoint
+from learner_client.model.boxes import Box, disjoint, volume
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.placed import blocks_in
+from learner_client.model.sharding import Holders, Shard, Sharding
 from learner_client.model.tensors import local_tensor, sample_of
 from learner_client.model.views import VIEW_MARK, box_of, is_source, whole_name, whole_shape
 
 
 class _Entry(NamedTuple):
-    """One rank's parameter."""
+    """One rank's parameter, without its name. ``mesh`` is a digest of a DTensor's ranks."""
 
-    holder: Holder
-    spec: TensorSpec
+    shape: tuple[int, ...]
+    dtype: str
     is_merged: bool
+    is_embedding: bool
+    aliases: tuple[str, ...]
     box: Box
+    is_source: bool
+    mesh: str
+
+
+class _Combined(NamedTuple):
+    """The entries of all ranks for one parameter.
+
+    Attributes:
+        entry: has the role and the aliases of all.
+        sharding: who holds what.
+        suspects: pairs of equal boxes that may belong to different parameters.
+    """
+
+    entry: _Entry
+    sharding: Sharding
+    suspects: list[tuple[Shard, Shard]]
 
 
 class WholeModel:
@@ -63,79 +87,106 @@ class WholeModel:
         batches: Sequence[Sequence[int]] | None = None,
     ) -> None:
         self.boxes = ranks.on_each(lambda: _own_boxes(own))
-        by_rank = [
-            [_entry(rank, x) for x in each]
-            for rank, each in enumerate(ranks.share(self._rows(own)))
-        ]
-        entries = [entry for each in by_rank for entry in each]
+        table = ranks.share_table(_entries(own, self.boxes))
+        aliases_in = functools.cache(_aliases_in)
+        groups = [(whole_name(name), *aliases_in(x)) for name, x in table.columns.items()]
         ties = [[plain_name(name) for name in group] for group in tied_weights]
-        self._names = _first_names([*ties, *((x.spec.name, *x.spec.aliases) for x in entries)])
-        known = {name for x in entries for name in (x.spec.name, *x.spec.aliases)}
+        self._names = _first_names([*ties, *groups])
+        known = {name for group in groups for name in group}
         _check_known(known, "tied_weights", [name for group in ties for name in group])
         _check_known(known, "embedding_names", map(plain_name, embedding_names))
-        by_name: dict[str, list[_Entry]] = defaultdict(list)
-        for entry in entries:
-            by_name[self.name_of(entry.spec.name)].append(entry)
-        self.specs = {name: _combined(name, each) for name, each in by_name.items()}
-        self.tensors = tuple(self.specs[name] for name, x in by_name.items() if x[0].is_merged)
-        # A rank belongs to its stage even if its flat range has no element of some parameter.
-        described = ranks.share(sorted(blocks_in(own.module)))
-        stages = [
-            frozenset(names).union(x.spec.name for x in each)
-            for names, each in zip(described, by_rank, strict=True)
-        ]
-        firsts = list(map(stages.index, stages))
-        self.placements = {name: _placement(name, x, firsts) for name, x in by_name.items()}
+        stages = _Stages(ranks, own, batches)
+        self.specs: dict[str, TensorSpec] = {}
+        self.placements: dict[str, Holders] = {}
+        combined: dict[str, _Combined] = {}
+        by_columns: dict[tuple[object, ...], _Combined] = {}
+        for name, columns in table.grouped(self.name_of).items():
+            has_views = any(VIEW_MARK in x for x in columns)
+            if (key := (has_views, *columns.values())) not in by_columns:
+                by_columns[key] = _combine(name, [*columns.values()], stages, has_views=has_views)
+            combined[name] = by_columns[key]
+            self.specs[name] = _spec(name, columns, combined[name].entry)
+            self.placements[name] = Holders(combined[name].sharding, columns)
+        self.tensors = tuple(self.specs[name] for name, x in combined.items() if x.entry.is_merged)
         if batches is None:
-            _check_stages(stages)
-        # A script with placements has named its stages and shards, so the rest are replicas.
-        if not any(described) and (batches is not None or len(set(stages)) > 1):
-            self._check_replicas(ranks, own, stages, batches or ())
+            stages.check_sizes()
+        self._check_replicas(ranks, own, combined)
 
     def name_of(self, name: str) -> str:
         """Returns the model's name for a view, or a parameter that a rank knows by a tied name."""
         return self._names.get(name := whole_name(name), name)
 
-    def _rows(self, own: ModuleParameters) -> list[tuple[object, ...]]:
-        merged = {spec.name for spec in own.tensors}
-        return [
-            (
-                (name, is_source(own.named[name])),
-                (whole_shape(own.named[name]), x.dtype, x.role, x.aliases),
-                name in merged,
-                self.boxes[name],
-            )
-            for name, x in own.specs.items()
-        ]
+    def sharding_of(self, name: str) -> Sharding:
+        """Returns the sharding of one of this rank's parameters."""
+        return self.placements[self.name_of(name)].sharding
+
+    def has_replicas(self, name: str) -> bool:
+        """Whether this rank's box of one of its parameters has several sources."""
+        return len(self.sharding_of(name).sources.get(self.boxes[name], ())) > 1
 
     def _check_replicas(
+        self, ranks: Ranks, own: ModuleParameters, combined: Mapping[str, _Combined]
+    ) -> None:
+        """Refuses stages that reuse a name, because one's weights would overwrite the other's."""
+        suspects = {name: x.suspects for name, x in combined.items() if x.suspects}
+        names = sorted(x for x in self.boxes if self.name_of(x) in suspects)
+        samples, positions = ranks.share_distinct({x: _sample(own.named[x]) for x in names})
+        for whole, pairs in suspects.items() if len(samples) > 1 else ():
+            for first, other in pairs:
+                name = self.placements[whole].name_of(first)
+                if samples[positions[first.rank]][name] != samples[positions[other.rank]][name]:
+                    raise UsageError(
+                        Reason.LAYOUT_MISMATCH,
+                        f"ranks {first.rank} and {other.rank} have different weights under the "
+                        f"name {name!r}; give each parameter the name that it has in the whole "
+                        "model, describe shards with placement=..., or make the two equal if they "
+                        "are tied",
+                        tensor=name,
+                    )
+
+
+class _Stages:
+    """Groups the ranks by the parameters that they have. Creating it is a collective.
+
+    Attributes:
+        firsts: the first rank of each rank's stage.
+    """
+
+    def __init__(
         self,
         ranks: Ranks,
         own: ModuleParameters,
-        stages: Sequence[frozenset[str]],
-        batches: Sequence[Sequence[int]],
+        batches: Sequence[Sequence[int]] | None,
     ) -> None:
-        """Refuses stages that reuse a name, because one's weights would overwrite the other's."""
-        batch_of = {rank: index for index, each in enumerate(batches) for rank in each}
-        suspects = [
-            (first, other)
-            for placement in self.placements.values()
-            for holders in placement.values()
-            for first, other in _across_stages(holders, stages, batch_of)
-        ]
-        names = {x.name for pair in suspects for x in pair if x.rank == ranks.rank}
-        samples = ranks.share({name: _sample(own.named[name]) for name in names})
-        for first, other in suspects:
-            (mesh, ours), (their_mesh, theirs) = (samples[x.rank][x.name] for x in (first, other))
-            if ours != theirs and (mesh is None or mesh != their_mesh):
-                raise UsageError(
-                    Reason.LAYOUT_MISMATCH,
-                    f"ranks {first.rank} and {other.rank} have different weights under the name "
-                    f"{first.name!r}; give each parameter the name that it has in the whole model, "
-                    "describe shards with placement=..., "
-                    "or make the two equal if they are tied",
-                    tensor=first.name,
-                )
+        # A rank belongs to its stage even if its flat range has no element of some parameter.
+        described = blocks_in(own.module)
+        self._names, self._stages = ranks.share_distinct(
+            sorted({*described, *map(whole_name, own.specs)})
+        )
+        self.firsts = list(map(functools.cache(self._stages.index), self._stages))
+        self._is_described = any(ranks.share(bool(described)))
+        self._batch_of = {rank: index for index, each in enumerate(batches or ()) for rank in each}
+
+    def are_replicas(self, rank: int, other: int) -> bool:
+        """Whether two ranks are known to mean the same weights by one name and box."""
+        is_one_batch = self._batch_of.get(rank, -1) == self._batch_of.get(other)
+        is_one_stage = self._stages[rank] == self._stages[other]
+        # A script with placements has named its stages and shards, so the rest are replicas.
+        return self._is_described or (is_one_stage and not is_one_batch)
+
+    def check_sizes(self) -> None:
+        """Refuses ranks that differ by mistake. A pipeline's stages have equally many ranks."""
+        (usual, most), *others = Counter(self.firsts).most_common()
+        if others and others[-1][1] < most:
+            odd = others[-1][0]
+            ours, theirs = (set(self._names[self._stages[x]]) for x in (usual, odd))
+            name = min(ours ^ theirs)
+            raise UsageError(
+                Reason.LAYOUT_MISMATCH,
+                f"only one of rank {usual} and rank {odd} has parameter {name!r}; give all ranks "
+                "the same model, or pass data_parallel if this is a pipeline",
+                tensor=name,
+            )
 
 
 def _own_boxes(own: ModuleParameters) -> dict[str, Box]:
@@ -144,11 +195,31 @@ def _own_boxes(own: ModuleParameters) -> dict[str, Box]:
     return {name: box_of(name, parameter) for name, parameter in own.named.items()}
 
 
-def _entry(rank: int, row: Sequence[Any]) -> _Entry:
-    holder, (shape, dtype, role, aliases), is_merged, box = row
-    name, *aliases = map(whole_name, [holder[0], *aliases])
-    spec = TensorSpec(name=name, shape=shape, dtype=dtype, role=Role(role), aliases=tuple(aliases))
-    return _Entry(Holder(rank, *holder), spec, is_merged, tuple(map(tuple, box)))
+def _entries(own: ModuleParameters, boxes: Mapping[str, Box]) -> dict[str, _Entry]:
+    merged = {spec.name for spec in own.tensors}
+
+    @functools.cache
+    def digest_of(mesh: Any) -> str:  # noqa: ANN401 - a DeviceMesh
+        return "" if mesh is None else digest_of_values(mesh.mesh.flatten().tolist())
+
+    return {
+        name: _Entry(
+            shape=whole_shape(own.named[name]),
+            dtype=spec.dtype,
+            is_merged=name in merged,
+            is_embedding=spec.role is Role.EMBEDDING,
+            aliases=tuple(map(whole_name, spec.aliases)),
+            box=boxes[name],
+            is_source=is_source(own.named[name]),
+            mesh=digest_of(getattr(own.named[name], "device_mesh", None)),
+        )
+        for name, spec in own.specs.items()
+    }
+
+
+def _aliases_in(*columns: Column[_Entry]) -> tuple[str, ...]:
+    entries = (_Entry(*x) for column in columns for x in column.by_rank.values())
+    return tuple({alias: None for x in entries for alias in x.aliases})
 
 
 def _first_names(groups: Iterable[Sequence[str]]) -> dict[str, str]:
@@ -169,81 +240,65 @@ def _check_known(known: Collection[str], argument: str, names: Iterable[str]) ->
         )
 
 
-def _combined(name: str, entries: Sequence[_Entry]) -> TensorSpec:
-    def kind(entry: _Entry) -> tuple[object, ...]:
-        return entry.spec.shape, entry.spec.dtype, *([] if entry.is_merged else ["frozen"])
-
-    first = entries[0]
-    if other := next((x for x in entries if kind(x) != kind(first)), None):
-        raise UsageError(
-            Reason.LAYOUT_MISMATCH,
-            f"parameter {name!r} is {kind(first)} on rank {first.holder.rank} and {kind(other)} on "
-            f"rank {other.holder.rank}; a name must mean the same parameter on every rank, and "
-            "shards need a placement",
-            tensor=name,
-        )
-    names = {x for entry in entries for x in (entry.spec.name, *entry.spec.aliases)}
-    is_embedding = any(x.spec.role is Role.EMBEDDING for x in entries)
-    return TensorSpec(
-        name=name,
-        shape=first.spec.shape,
-        dtype=first.spec.dtype,
-        role=Role.EMBEDDING if is_embedding else Role.BODY,
-        aliases=tuple(names - {name}),
-    )
-
-
-def _placement(name: str, entries: Sequence[_Entry], stages: Sequence[int]) -> Holders:
-    if any(VIEW_MARK in x.holder.name for x in entries):
+def _combine(
+    name: str, columns: Sequence[Column[_Entry]], stages: _Stages, *, has_views: bool
+) -> _Combined:
+    """Combines a parameter's entries under each of its names. Only errors depend on ``name``."""
+    cells = ((rank, i, _Entry(*x)) for rank, i, x in cells_of(columns))
+    entries = {Shard(x.box, rank, i, x.is_source): x for rank, i, x in cells}
+    _check_alike(name, entries)
+    if has_views:
         # Replicas may be cut differently, as flat ranges of an embedding are on two stages.
-        sources = (x for x in entries if x.holder.is_source)
-        kept = set(disjoint(x.box for x in sorted(sources, key=lambda x: stages[x.holder.rank])))
-        entries = [
-            x if x.box in kept else x._replace(holder=x.holder._replace(is_source=False))
-            for x in entries
-        ]
-    placement = placement_of((x.holder, x.box) for x in entries)
-    if not is_complete(placement, entries[0].spec.shape):
+        sources = sorted((x for x in entries if x.is_source), key=lambda x: stages.firsts[x.rank])
+        kept = set(disjoint(x.box for x in sources))
+        entries = {
+            k if k.box in kept else k._replace(is_source=False): x for k, x in entries.items()
+        }
+    sharding = Sharding(entries)
+    entry = entries[sharding.shards[0]]._replace(
+        is_embedding=any(x.is_embedding for x in entries.values()), aliases=_aliases_in(*columns)
+    )
+    if sum(map(volume, sharding.sources)) != prod(entry.shape):
         raise impossible(
             f"the shards of parameter {name!r} do not add up to one tensor; every rank of its mesh "
             "must pass it, placements must cover it, and tied DTensors must be sharded alike",
             name,
         )
-    return placement
+    suspects = [
+        (first, x)
+        for first, *others in sharding.by_box.values()
+        for x in others
+        if x.name_index == first.name_index and not stages.are_replicas(first.rank, x.rank)
+        if not entries[first].mesh or entries[first].mesh != entries[x].mesh
+    ]
+    return _Combined(entry, sharding, suspects)
 
 
-def _check_stages(stages: Sequence[frozenset[str]]) -> None:
-    """Refuses ranks that differ by mistake. The stages of a pipeline have equally many ranks."""
-    (usual, most), *others = Counter(stages).most_common()
-    if others and others[-1][1] < most:
-        odd = others[-1][0]
-        name = min(usual ^ odd)
+def _check_alike(name: str, entries: Mapping[Shard, _Entry]) -> None:
+    ranks: dict[tuple[object, ...], int] = {}
+    for shard, x in entries.items():
+        ranks.setdefault((x.shape, x.dtype, *([] if x.is_merged else ["frozen"])), shard.rank)
+    if len(ranks) > 1:
+        first, other, *_ = ranks
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
-            f"only one of rank {stages.index(usual)} and rank {stages.index(odd)} has parameter "
-            f"{name!r}; give all ranks the same model, or pass data_parallel if this is a pipeline",
+            f"parameter {name!r} is {first} on rank {ranks[first]} and {other} on rank "
+            f"{ranks[other]}; a name must mean the same parameter on every rank, and shards need a "
+            "placement",
             tensor=name,
         )
 
 
-def _across_stages(
-    holders: Sequence[Holder], stages: Sequence[frozenset[str]], batch_of: Mapping[int, int]
-) -> list[tuple[Holder, Holder]]:
-    """Pairs the first holder of a box with those of the same name that are not its replicas."""
-    first, *others = holders
-    return [
-        (first, x)
-        for x in others
-        if x.name == first.name
-        and (
-            stages[x.rank] != stages[first.rank]
-            or batch_of.get(x.rank, -1) == batch_of.get(first.rank)
-        )
-    ]
+def _spec(name: str, own_names: Iterable[str], entry: _Entry) -> TensorSpec:
+    return TensorSpec(
+        name=name,
+        shape=entry.shape,
+        dtype=entry.dtype,
+        role=Role.EMBEDDING if entry.is_embedding else Role.BODY,
+        aliases=tuple({*map(whole_name, own_names), *entry.aliases} - {name}),
+    )
 
 
-def _sample(parameter: torch.Tensor) -> tuple[list[int] | None, str]:
-    """Returns the ranks of a parameter's mesh, if it has one, and a digest of some elements."""
-    is_spread = isinstance(parameter, DTensor)
-    mesh = parameter.device_mesh.mesh.flatten().tolist() if is_spread else None  # type: ignore[attr-defined]
-    return mesh, (digest_of_weights(sample_of(local_tensor(parameter))) or b"").hex()
+def _sample(parameter: torch.Tensor) -> str:
+    """Returns a digest of some elements."""
+    return (digest_of_weights(sample_of(local_tensor(parameter))) or b"").hex()

@@ -35,11 +35,30 @@ def index_within(box: AnyBox, outer: AnyBox) -> tuple[slice, ...]:
 
 def disjoint(boxes: Iterable[Box]) -> list[Box]:
     """Returns the boxes without those that overlap an earlier one of the result."""
+    distinct = list(dict.fromkeys(boxes))
+    if not _overlap(distinct):
+        return distinct
     kept: list[Box] = []
-    for box in dict.fromkeys(boxes):
+    for box in distinct:
         if all(intersection(box, other) is None for other in kept):
             kept.append(box)
     return kept
+
+
+def _overlap(boxes: Iterable[Box]) -> bool:
+    """Whether any two overlap. It compares only those that meet in the first dimension."""
+    near: list[Box] = []
+    for box in sorted(boxes):
+        near = [x for x in near if x[0][1] > box[0][0]]
+        if any(intersection(box, x) for x in near):
+            return True
+        near.append(box)
+    return False
+
+
+def shape_of(box: AnyBox) -> tuple[int, ...]:
+    """Returns the shape of the tensor that holds a box."""
+    return tuple(stop - start for start, stop in box)
 
 
 def boxes_between(shape: Sequence[int], start: int, stop: int) -> Iterator[Box]:

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 
 import torch
 
+from learner_client.model.devices import accelerator_type
+
 
 class DeviceOrder:
     """The devices of some parameters, then the current accelerator, then all others.
@@ -23,15 +25,15 @@ class DeviceOrder:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self.devices: list[torch.device] = []
         self.is_in_use = False
-        if (accelerator := torch.accelerator.current_accelerator(check_available=True)) is None:
+        if (kind := accelerator_type()) is None:
             return
-        module = torch.get_device_module(accelerator)
-        indices = [x.device.index for x in parameters if x.device.type == accelerator.type]
+        module = torch.get_device_module(kind)
+        indices = [x.device.index for x in parameters if x.device.type == kind]
         self.is_in_use = bool(indices) or getattr(module, "is_initialized", bool)()
-        if self.is_in_use:
-            indices.append(torch.accelerator.current_device_index())
+        if self.is_in_use and hasattr(module, "current_device"):
+            indices.append(module.current_device())
         indices += range(module.device_count())
-        self.devices = [torch.device(accelerator.type, x) for x in dict.fromkeys(indices)]
+        self.devices = [torch.device(kind, x) for x in dict.fromkeys(indices)]
 
     def number_of(self, device: torch.device) -> int | None:
         """Returns the number to save for a device; None for the host."""

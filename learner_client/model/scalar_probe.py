@@ -50,7 +50,7 @@ class ScalarProbe:
         return self._found[id(group), unclear]
 
 
-class _NoCollectives(TorchDispatchMode):
+class _NoCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Ends the step at its first collective, for which no other rank would be ready."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
@@ -79,7 +79,7 @@ def _first_state(stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
 
 def _detached(values: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values through which a step cannot change the training."""
-    found = {}
+    found: dict[str, Any] = {}
     for name, value in values.items():
         if isinstance(value, Tensor):
             found[name] = value.clone()

@@ -26,7 +26,7 @@ from learner_client.checkpoint.finder import Finder, Found, RunFacts
 from learner_client.checkpoint.locations import Location
 from learner_client.checkpoint.memory import memory_shortage
 from learner_client.checkpoint.periodic import PeriodicWriter
-from learner_client.checkpoint.rank_files import index_of
+from learner_client.checkpoint.rank_files import checkpoint_id_of
 from learner_client.checkpoint.registry import Registry, num_steps_in
 from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.checkpoint.snapshots import SnapshotDirectory
@@ -59,6 +59,7 @@ class StateOptions:
     snapshots: SnapshotDirectory | str | Path | Url | None
     training_state: Callable[[], TrainingState] | None
     join_timeout_s: float | None
+    stop_timeout_s: float = 0.0
 
     def check(self, registry: Registry | None) -> None:
         """Raises ``UsageError`` for an invalid option, or one that needs a missing state."""
@@ -200,7 +201,7 @@ class StateManager:
         self._states.restore(found.main, found.path, extent)
         self._held, self._path, self._versions = offer, found.path, saved.versions
         self._num_inner_bytes = sum(x.nbytes for x in found.main.inner.values())
-        self._checkpoint_id = index_of(found.main)["token"]
+        self._checkpoint_id = checkpoint_id_of(found.main)
         if source is Source.OTHER:
             self._fresh_at = saved.fresh_at
             self._exchange.trace.borrowed(found.writer, saved.trace)
@@ -287,11 +288,19 @@ class StateManager:
                 self._capture,
                 every_s=self._options.checkpoint_every_s,
                 warn=lambda cause: exchange.warn(Reason.CHECKPOINT_FAILED, cause),
+                waited_s=lambda: self._states.copier.waited_s,
+                stop_timeout_s=self._options.stop_timeout_s or math.inf,
             )
             self._writer.checkpoint_id = self._checkpoint_id
 
+    def settle(self) -> None:
+        """Waits until no checkpoint reads the live state. An island's ranks do so themselves."""
+        if self._registry is not None:
+            self._registry.copier.settle()
+
     def before_step(self) -> None:
         """Goes back to the learner's file in a snapshot, if the run was restored from that."""
+        self.settle()
         if not self._is_discarded:
             return
         assert self._exchange.grant is not None, "joined"
@@ -372,6 +381,7 @@ class StateManager:
     def close(self) -> None:
         """Waits until the last checkpoint is written."""
         if self._writer is not None:
+            self._states.copier.close()
             self._writer.close()
 
     @property
@@ -420,9 +430,11 @@ class StateManager:
         if shortage := memory_shortage(self._states.copy_needs(self._merged)):
             self._exchange.warn(Reason.MEMORY_TOO_SMALL, shortage)
 
-    def _capture(self, target: Location, keep: str) -> TrainingState:
+    def _capture(self, target: Location, keep: str, may_overlap: bool = False) -> TrainingState:
         own = replace(self.resume_point(), is_void=self._is_void)
-        state = self._states.capture(self._merged, target, keep, self._exchange.bases)
+        state = self._states.capture(
+            self._merged, target, keep, self._exchange.bases, may_overlap=may_overlap
+        )
         self._report_problems(Reason.CHECKPOINT_FAILED)
         return replace(state, learner=state.learner | own.to_dict(copy=False))
 

@@ -1,4 +1,4 @@
-"""Learner checkpoints of format 2 open with the values that record_checkpoints.py wrote."""
+"""Learner checkpoints of formats 2 and 3 open with the values that record_checkpoints.py wrote."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from safetensors.torch import load_file
 
 from learner_client import UsageError, load_training_state
 from learner_client.checkpoint.training_state import training_state_from
-from tests.compatibility.record_checkpoints import CHECKPOINTS
-from tests.compatibility.versions import recorded
+from tests.compatibility.record_checkpoints import CHECKPOINTS, ISLANDS
+from tests.compatibility.versions import recorded, unpack
 from tests.support.learner import island_cases as cases
 
+FORMAT_3 = CHECKPOINTS.with_name("checkpoint-3") / "files.tar.xz"
 LOAD = """
 import pathlib
 from learner_client import UsageError, load_training_state
@@ -43,11 +44,26 @@ def test_weights_moments_objects_and_data_position_are_restored(files, writer):
     assert restored["position"] == [3, 3]
 
 
+@pytest.mark.parametrize("writer", ["fsdp", "ddp"])
+def test_an_island_of_format_3_is_restored(tmp_path, writer):
+    readings = unpack(FORMAT_3, tmp_path)
+    assert cases.restart("plain", str(tmp_path / writer), 0) == readings[writer][0]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("sources", ["0.4.0"], indirect=True)
+def test_the_release_before_format_3_refuses_only_the_main_files_of_islands(tmp_path, sources):
+    unpack(FORMAT_3, tmp_path)
+    environment = sources["released"].environment()
+    said = subprocess.check_output([sys.executable, "-c", LOAD], cwd=tmp_path, env=environment)
+    assert said.count(b"checkpoint format 3, which needs release 0.5.0 or later") == len(ISLANDS)
+
+
 def test_a_later_format_is_refused_by_name(files):
     tensors = load_file(files / "plain/local.safetensors")
-    with pytest.raises(UsageError, match=r"has checkpoint format 3; .* upgrade"):
+    with pytest.raises(UsageError, match=r"has checkpoint format 4; .* upgrade"):
         training_state_from(
-            {"a.part": torch.ones(1), "checkpoint format 3": torch.ones(1)} | tensors
+            {"a.part": torch.ones(1), "checkpoint format 4": torch.ones(1)} | tensors
         )
 
 

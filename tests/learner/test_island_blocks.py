@@ -17,12 +17,19 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.values.versions import SLAB
 from learner_client.island import transfers
-from learner_client.island.blocks import Holder, Run, Vector, placement_of
+from learner_client.island.blocks import Run, Vector
 from learner_client.island.calls import Call
 from learner_client.island.data_parallel import summed
 from learner_client.island.parts import parts_of, relieve_root
+from learner_client.model.sharding import Holder, Holders, Shard, Sharding
 
 RANKS = range(4)
+
+
+def placement_of(held):
+    held = list(held)
+    shards = (Shard(box, holder.rank, i) for i, (holder, box) in enumerate(held))
+    return Holders(Sharding(shards), (holder.name for holder, _ in held))
 
 
 def cuts(draw, size, count):

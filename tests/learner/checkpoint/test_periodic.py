@@ -19,8 +19,15 @@ class Loop:
     def __init__(self, path) -> None:
         self.path, self.now, self.copy_s, self.moment = path, 0.0, 0.0, 1.0
         self.captured, self.warnings = [], []
+        self.waited_s = 0.0
         self.checkpoints = PeriodicWriter(
-            path, self.capture, every_s=10.0, warn=self.warnings.append, clock=lambda: self.now
+            path,
+            self.capture,
+            every_s=10.0,
+            warn=self.warnings.append,
+            waited_s=lambda: self.waited_s,
+            stop_timeout_s=25.0,
+            clock=lambda: self.now,
         )
 
     def capture(self, *_) -> TrainingState:
@@ -55,6 +62,24 @@ def test_long_copies_take_at_most_two_percent_of_the_time(loop):
     loop.copy_s = 4.0
     loop.step_at(10, 20, 209, 210)
     assert loop.captured == [10, 210]
+
+
+def test_waiting_for_an_overlapped_copy_counts_toward_that_share(loop):
+    loop.step_at(10)
+    loop.waited_s = 4.0
+    loop.step_at(20, 209, 210)
+    assert loop.captured == [10, 210]
+
+
+def test_a_checkpoint_that_outlasts_the_stop_timeout_warns_once(loop):
+    loop.copy_s = 24.0
+    loop.step_at(10)
+    assert not loop.warnings
+    loop.copy_s = 30.0
+    loop.step_at(2000, 4000)
+    [warning] = loop.warnings
+    assert "DILOCO_STOP_TIMEOUT_S to 60" in warning
+    assert loop.saved_at() == 4000
 
 
 def test_the_training_thread_never_waits_for_the_disk(loop, monkeypatch):

@@ -1,0 +1,84 @@
+"""Describes a rank's optimizer state, and finds out whether its replicas are equal."""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Iterable
+
+from torch import Tensor
+
+from learner_client.checkpoint.checksums import digest_of_values, digests_of
+from learner_client.checkpoint.outline import Tensors
+from learner_client.checkpoint.resharding import Kind, renamed
+from learner_client.island.ranks import Ranks
+from learner_client.island.whole_model import WholeModel
+from learner_client.model.boxes import Box
+from learner_client.model.inner_state import parameter_of
+from learner_client.model.sharding import Sharding
+from learner_client.model.tensors import local_tensor
+
+
+class StateKinds:
+    """Takes a digest of each tensor that may have a replica, where that tensor is.
+
+    The ranks that hold the same boxes form a *group*. They compare one digest of all that they have
+    in common, and only a group that disagrees describes each tensor by its own digest.
+
+    Args:
+        ranks: the island's ranks.
+        model: says which rank holds what.
+        state: this rank's optimizer state.
+    """
+
+    def __init__(self, ranks: Ranks, model: WholeModel, state: Tensors) -> None:
+        self._ranks = ranks
+        self._model = model
+        self._local = {key: local_tensor(x) for key, x in state.items()}
+        self._groups: dict[frozenset[int], list[str]] = {}
+        everyone = frozenset(range(ranks.world_size))
+        group_of = functools.cache(_group_of)
+        for key, tensor in self._local.items():
+            name = parameter_of(key)
+            is_known = name in model.boxes
+            group = group_of(model.sharding_of(name), self._box_of(key)) if is_known else everyone
+            if group and tensor.numel():
+                self._groups.setdefault(group, []).append(key)
+        keys = [key for each in self._groups.values() for key in each]
+        self._digests = dict(zip(keys, digests_of([self._local[x] for x in keys]), strict=True))
+
+    def compare(self) -> dict[str, Kind]:
+        """Returns this rank's kinds by key. A collective."""
+        summaries = {group: self._summary(group, keys) for group, keys in self._groups.items()}
+        counts = Counter(x for row in self._ranks.share([*summaries.values()]) for x in row)
+        differing = (group for group, x in summaries.items() if not x or counts[x] != len(group))
+        digests = {key: self._digests[key] for group in differing for key in self._groups[group]}
+        return {key: _kind(x, digests.get(key, "")) for key, x in self._local.items()}
+
+    def _box_of(self, key: str) -> Box:
+        """Returns the box of the parameter, or none for a scalar, which all its holders have."""
+        return self._model.boxes.get(parameter_of(key), ()) if self._local[key].ndim else ()
+
+    def _summary(self, group: frozenset[int], keys: Iterable[str]) -> str | None:
+        """Returns None if this rank's own copies differ, as those of tied weights may."""
+        found: dict[tuple[str, Box], str] = {}
+        for key in keys:
+            place = whole_key(self._model, key), self._box_of(key)
+            if found.setdefault(place, self._digests[key]) != self._digests[key]:
+                return None
+        return digest_of_values(sorted(group), sorted(found.items()))
+
+
+def whole_key(model: WholeModel, key: str) -> str:
+    """Returns a rank's key of the state with its parameter's name in the whole model."""
+    return renamed(key, model.name_of(parameter_of(key)))
+
+
+def _group_of(sharding: Sharding, box: Box) -> frozenset[int]:
+    """Returns the ranks that are sources of a box, or of any for ``()``; none without replicas."""
+    ranks = [x.rank for x in sharding.shards if x.is_source and box in ((), x.box)]
+    return frozenset(ranks if len(ranks) > 1 else ())
+
+
+def _kind(tensor: Tensor, digest: str) -> Kind:
+    return tuple(tensor.shape), str(tensor.dtype).removeprefix("torch."), digest
