@@ -258,6 +258,14 @@ class RunSettings:
         Group.SAVING,
         bounds=(0, inf),
     )
+    branch_schedule: str = choice(
+        "auto",
+        "where a branch's learning-rate schedule begins: own, at the branch, as for a fine-tuning; "
+        "parent, at global step 0, as for a cool-down; auto is own only for one that would be over",
+        Group.SAVING,
+        of=("auto", "own", "parent"),
+        since="0.5.0",
+    )
     keep_snapshots: int = setting(
         2, "number of complete snapshots to keep", Group.SAVING, bounds=(1, inf)
     )

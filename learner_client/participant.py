@@ -71,6 +71,8 @@ class Participant(ABC):
         self._options = options
         self._hooks = hooks
         self._schedule = schedule
+        if isinstance(options.stateful, Mapping):
+            schedule.watch(options.stateful.values())
         self._rank = rank
         self._position = DataPosition()
         self._probe = LoopProbe(self._position)
@@ -259,7 +261,7 @@ class Participant(ABC):
 
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, which a replay needs too."""
-        progress = self._view.progress
+        progress = self._schedule.part_of(self._view.progress)
         self._schedule.follow(self._schedule.step_at(progress))
         if self._session is not None and progress.total_tokens:
             self._session.exchange.trace.progressed(progress.share)
@@ -505,6 +507,7 @@ class Participant(ABC):
         """The fleet's progress from 0 to 1, for a manual learning-rate schedule.
 
         It is the share of ``total_tokens`` or ``total_global_steps`` at the newest applied update.
+        In a branch with a schedule of its own, it counts from `branch_step`.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if the run has neither.
@@ -515,7 +518,12 @@ class Participant(ABC):
                 "progress needs a run with an end; set total_tokens or total_global_steps, or "
                 "write the schedule over global_step",
             )
-        return self._view.progress.share
+        return self._schedule.part_of(self._view.progress).share
+
+    @property
+    def branch_step(self) -> int:
+        """The global step at which this run branched from its parent, or 0 if it is no branch."""
+        return self._view.progress.branch_step
 
     @property
     def rank_shard(self) -> tuple[int, int]:
@@ -589,7 +597,7 @@ class Participant(ABC):
     def _begin(self, entered_at: float) -> None:
         try:
             self._load_position()
-            warning = self._schedule.check_fit(self.settings)
+            warning = self._schedule.fit(self.settings, self._view.progress)
             if warning and self._session is not None:
                 self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
             self._follow_run()

@@ -8,15 +8,16 @@ from typing import Final
 
 NAMES: Final[dict[str, tuple[str, ...]]] = {
     "run": (
-        "codec_down", "codec_up", "data_lease_length", "data_length", "data_mode", "error_feedback",
-        "error_feedback_decay", "grace", "grace_gamma", "grace_min", "granularity",
-        "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots", "lease_timeout_s",
-        "loss_tolerance", "max_outer_gradient_norm", "merge", "norm_bound_factor", "num_fragments",
-        "num_learners", "outer_learning_rate", "outer_momentum", "outer_optimizer", "outer_tile",
-        "overlap", "push_floor_s", "push_timeout_s", "quarantine_after", "quorum", "replication",
-        "retained_updates", "run_id", "smoothing", "snapshot_every", "snapshot_timeout_s",
-        "stall_after_s", "startup_wait_s", "strategy", "sync_interval", "total_global_steps",
-        "total_tokens", "trainer_json", "weighting",
+        "branch_schedule", "codec_down", "codec_up", "data_lease_length", "data_length",
+        "data_mode", "error_feedback", "error_feedback_decay", "grace", "grace_gamma", "grace_min",
+        "granularity", "heartbeat_interval_s", "heartbeat_timeout_s", "keep_snapshots",
+        "lease_timeout_s", "loss_tolerance", "max_outer_gradient_norm", "merge",
+        "norm_bound_factor", "num_fragments", "num_learners", "outer_learning_rate",
+        "outer_momentum", "outer_optimizer", "outer_tile", "overlap", "push_floor_s",
+        "push_timeout_s", "quarantine_after", "quorum", "replication", "retained_updates", "run_id",
+        "smoothing", "snapshot_every", "snapshot_timeout_s", "stall_after_s", "startup_wait_s",
+        "strategy", "sync_interval", "total_global_steps", "total_tokens", "trainer_json",
+        "weighting",
     ),
     "trainer": (
         "batch_size", "beta1", "beta2", "corpus_hash", "gradient_clip", "init_from",

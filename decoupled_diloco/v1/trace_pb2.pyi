@@ -326,8 +326,11 @@ class TrainerStart(_message.Message):
     DEVICE_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
+    BRANCH_STEP_FIELD_NUMBER: _builtins.int
     device: _builtins.str
     """Kind of device: cpu or cuda."""
+    branch_step: _builtins.int
+    """The global step at which its run branched from its parent, or 0."""
     @_builtins.property
     def clock(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """State of the clock of its learning rate."""
@@ -342,10 +345,11 @@ class TrainerStart(_message.Message):
         device: _builtins.str = ...,
         clock: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         settings: _types_pb2.RunSettings | None = ...,
+        branch_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "device", b"device", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_step", b"branch_step", "clock", b"clock", "device", b"device", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

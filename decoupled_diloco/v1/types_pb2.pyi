@@ -494,6 +494,8 @@ class RunOrigin(_message.Message):
     RESTORED_TERM_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_URL_FIELD_NUMBER: _builtins.int
     ANCESTOR_UIDS_FIELD_NUMBER: _builtins.int
+    BRANCH_STEP_FIELD_NUMBER: _builtins.int
+    BRANCH_TOKENS_FIELD_NUMBER: _builtins.int
     run_uid: _builtins.str
     """Random id that no other run has; empty if it is not known yet."""
     restored_snapshot: _builtins.str
@@ -502,6 +504,10 @@ class RunOrigin(_message.Message):
     """The term that began with that restore."""
     snapshots_url: _builtins.str
     """URL of the run's snapshots in object storage; empty if there is none."""
+    branch_step: _builtins.int
+    """For a branch: the global step of its parent's snapshot."""
+    branch_tokens: _builtins.int
+    """For a branch: the tokens that had been trained at that step."""
     @_builtins.property
     def ancestor_uids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a branch: the run_uid of its parent, followed by those of the parent's ancestors."""
@@ -514,10 +520,12 @@ class RunOrigin(_message.Message):
         restored_term: _builtins.int = ...,
         snapshots_url: _builtins.str = ...,
         ancestor_uids: _abc.Iterable[_builtins.str] | None = ...,
+        branch_step: _builtins.int = ...,
+        branch_tokens: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_uids", b"ancestor_uids", "restored_snapshot", b"restored_snapshot", "restored_term", b"restored_term", "run_uid", b"run_uid", "snapshots_url", b"snapshots_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ancestor_uids", b"ancestor_uids", "branch_step", b"branch_step", "branch_tokens", b"branch_tokens", "restored_snapshot", b"restored_snapshot", "restored_term", b"restored_term", "run_uid", b"run_uid", "snapshots_url", b"snapshots_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

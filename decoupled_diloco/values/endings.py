@@ -9,6 +9,10 @@ SCRIPT_ENDED: Final = "done"
 
 LOOP_ADVICE: Final = "iterate over learner.batches(loader), or loop until learner.finished"
 
+OWN_SCHEDULE_ADVICE: Final = (
+    "for a fine-tuning whose schedule begins with the branch, set branch_schedule = own"
+)
+
 _ENOUGH_PERCENT: Final = 90
 
 
@@ -21,12 +25,25 @@ class RunProgress(NamedTuple):
             has none until that step is committed.
         num_tokens: the tokens that all learners had trained at this position.
         total_tokens: the run's setting.
+        branch_step: the global step at which the run branched from its parent, or 0.
+        branch_tokens: the tokens at that step.
     """
 
     global_step: int = 0
     last_step: int = 0
     num_tokens: int = 0
     total_tokens: int = 0
+    branch_step: int = 0
+    branch_tokens: int = 0
+
+    def since_branch(self) -> RunProgress:
+        """Returns the position and the length without the parent's part."""
+        return RunProgress(
+            max(self.global_step - self.branch_step, 0),
+            self.last_step and max(self.last_step - self.branch_step, 1),
+            max(self.num_tokens - self.branch_tokens, 0),
+            self.total_tokens and max(self.total_tokens - self.branch_tokens, 1),
+        )
 
     @property
     def is_complete(self) -> bool:

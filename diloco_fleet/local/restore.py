@@ -18,9 +18,9 @@ from diloco_fleet.local.settings import Resolved, resolve, stored_fleet
 from diloco_fleet.run_files import RunFiles
 
 _NOT_INHERITED: Final = frozenset(
-    {"run_id", "snapshots", "checkpoints", "port", "corpus_hash", "num_shards"}
+    {"run_id", "snapshots", "checkpoints", "port", "corpus_hash", "num_shards", "branch_schedule"}
 )
-"""The settings that name a run or its places, and those that follow from its data and its size."""
+"""The settings that name a run, its places or its origin, or follow from its data and its size."""
 
 
 def resume_from(
@@ -109,7 +109,13 @@ def branch_from(
         skip_data=skip_data,
         salt=new_uid(),
     )
-    return f"{result.describe()}. Its own snapshots go to {own}"
+    summary = f"{result.describe()}. Its own snapshots go to {own}"
+    if run.branch_schedule == "auto":
+        summary += (
+            ". A learning-rate schedule counts the parent's steps unless it would be over; for a "
+            "fine-tuning, pass --branch-schedule own"
+        )
+    return summary
 
 
 def resolve_branch(

@@ -19,7 +19,7 @@ from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.loop import Batch, ScheduleClock
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.schedule import RunSchedule
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
@@ -40,6 +40,7 @@ class ShippedTrainee:
         self.inner_state = OptimizerState(self._model, self._optimizer)
         run = setup.run
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
+        self._schedule = RunSchedule(setup.trainer, run)
         self._shard: ShardedBatches | None = None
         self._leased = _LeasedWindows(setup)
         self._share = 1.0
@@ -60,6 +61,8 @@ class ShippedTrainee:
             case "trainer":
                 self._adopt(settings_from_proto(entry.trainer.settings))
                 self._clock.restore(entry.trainer.clock)
+                setup = self._setup
+                self._schedule = RunSchedule(setup.trainer, setup.run, entry.trainer.branch_step)
 
     def _adopt(self, run: RunSettings) -> None:
         """Adopts the settings that this process was served, before its first step."""
@@ -77,10 +80,8 @@ class ShippedTrainee:
         size = min(max(round(wanted), 1), len(inputs))
         self._owed = max(wanted - size, -0.5)
         batch = inputs[:size].to(self._device), targets[:size].to(self._device)
-        position = self._clock.read(global_step)
-        if self._setup.run.total_tokens:
-            position = self._progress * self._setup.trainer.total_global_steps
-        rate = learning_rate_at(position, self._setup.trainer)
+        progress = self._progress if self._setup.run.total_tokens else None
+        rate = self._schedule.rate_at(self._clock.read(global_step), progress)
         inner_step(self._model, self._optimizer, batch, rate, self._setup.trainer)
         return batch[1].numel()
 

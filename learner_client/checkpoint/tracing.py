@@ -49,10 +49,14 @@ class Tracer:
         """Records that batches continue in order from number ``position`` of this shard."""
         self._note(pb.TraceEntry(shard=pb.ShardPlace(shard=shard, position=position)))
 
-    def trainer(self, device: str, clock: Mapping[str, int], run: RunSettings) -> None:
+    def trainer(
+        self, device: str, clock: Mapping[str, int], run: RunSettings, branch_step: int = 0
+    ) -> None:
         """Records the shipped trainer's device type, schedule clock and settings at its start."""
         state = {name: max(value, 0) for name, value in clock.items()}
-        start = pb.TrainerStart(device=device, clock=state, settings=settings_to_proto(run))
+        start = pb.TrainerStart(
+            device=device, clock=state, settings=settings_to_proto(run), branch_step=branch_step
+        )
         self._note(pb.TraceEntry(trainer=start))
 
     # -- called by the library -------------------------------------------------------------

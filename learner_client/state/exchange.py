@@ -130,7 +130,11 @@ class Exchange:
         settings = self.grant.settings
         last_step = settings.total_global_steps or self._last_step
         return RunProgress(
-            self.core.global_step, last_step, self._num_tokens, settings.total_tokens
+            self.core.global_step,
+            last_step,
+            self._num_tokens,
+            settings.total_tokens,
+            *self.grant.branch_point,
         )
 
     @property

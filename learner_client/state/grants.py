@@ -51,6 +51,7 @@ class Grant:
         origin: the run's identity and history.
         loaders: the position of its data shard.
         is_branch: whether the run began at a snapshot of another.
+        branch_point: the global step and the tokens at which it branched from its parent, or 0.
     """
 
     incarnation: Incarnation
@@ -68,5 +69,6 @@ class Grant:
     max_parts: int = 0
     accepts_warnings: bool = False
     origin: Origin = field(default_factory=Origin)
+    branch_point: tuple[int, int] = (0, 0)
     loaders: LoaderNotes | None = None
     is_branch: bool = False

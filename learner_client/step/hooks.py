@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Sequence
-from typing import Any, SupportsFloat
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, SupportsFloat
 
 import torch
 from torch import Tensor, nn
@@ -15,12 +15,15 @@ from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.endings import RunProgress
+from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from learner_client.checkpoint.stateful import apply_rates
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.optimizers import hookable_layers
 from learner_client.model.weight_copies import WeightCopiesAdapter
-from learner_client.step.spans import span_of
+from learner_client.step.spans import is_spent, span_of
+
+_BRANCH_MARK: Final = "diloco_branch_step"
+"""An attribute that is saved with a scheduler, and tells a branch's state from its parent's."""
 
 
 class StepHooks:
@@ -154,13 +157,45 @@ class GlobalSchedule:
                 f"scheduler_steps is {num_steps!r}; give a number of at least 1, and a scheduler",
             )
         self._num_steps = num_steps
+        self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
+        self._is_own = False
+
+    def watch(self, stateful: Iterable[object]) -> None:
+        """Keeps the states of the schedulers among objects that a checkpoint may overwrite."""
+        self._created = [(x, x.state_dict()) for x in stateful if isinstance(x, LRScheduler)]
+
+    def fit(self, run: RunSettings, progress: RunProgress) -> str:
+        """Decides where the schedule begins. Returns and raises as `_check_tokens`."""
+        of_tokens = self._check_tokens(run)
+        return self._enter_branch(run, progress) or of_tokens
+
+    def _enter_branch(self, run: RunSettings, progress: RunProgress) -> str:
+        first = progress.branch_step
+        if not first or (choice := run.branch_schedule) == "parent":
+            return ""
+        at_branch = progress._replace(global_step=first, num_tokens=progress.branch_tokens)
+        step = self.step_at(at_branch)
+        self._is_own = choice == "own" or any(is_spent(x, step) for x in self._schedulers)
+        for scheduler, created in self._created:
+            is_parents = getattr(scheduler, _BRANCH_MARK, 0) != first
+            if is_parents and (self._is_own or is_spent(scheduler, scheduler.last_epoch)):
+                scheduler.load_state_dict(dict(created))
+                apply_rates(scheduler)
+            setattr(scheduler, _BRANCH_MARK, first)
+        if not self._is_own and 0 < (self._stated_steps or 0) <= step:
+            return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
+        return ""
+
+    def part_of(self, progress: RunProgress) -> RunProgress:
+        """Returns the part of a run's progress that the schedule covers."""
+        return progress.since_branch() if self._is_own else progress
 
     @functools.cached_property
     def _stated_steps(self) -> int | None:
         spans = filter(None, map(span_of, self._schedulers))
         return max((span.length for span in spans), default=None)
 
-    def check_fit(self, run: RunSettings) -> str:
+    def _check_tokens(self, run: RunSettings) -> str:
         """Returns a warning if the schedulers cannot follow the run's tokens, or an empty text.
 
         Raises:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import bisect
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
+
+_NEGLIGIBLE: Final = 1e-3
+"""Of the peak rate. A schedule that ends above this share may be meant to stay there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +98,25 @@ def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None)
         return None
     peak = bisect.bisect(range(end // 2), False, key=lambda x: factor(x + 1) <= factor(x))
     return Span(end, peak)
+
+
+def is_spent(scheduler: LRScheduler, step: int) -> bool:
+    """Whether a schedule has decayed to nothing by a step, so that it cannot be meant to go on."""
+    if (span := span_of(scheduler)) is not None and step < span.length:
+        return False
+    match scheduler:
+        case schedulers.CosineAnnealingLR():
+            return bool(scheduler.eta_min <= _NEGLIGIBLE * max(scheduler.base_lrs))
+        case schedulers.LinearLR():
+            return scheduler.end_factor <= _NEGLIGIBLE
+        case schedulers.LambdaLR() if span is not None:
+            return all(factor(span.length) <= _NEGLIGIBLE for factor in scheduler.lr_lambdas)
+        case schedulers.LambdaLR():  # A second warm-up would have left 0 after one step.
+            return all(factor(x) <= 0 for x in (step, step + 1) for factor in scheduler.lr_lambdas)
+        case schedulers.SequentialLR():
+            rest = step - max(scheduler._milestones, default=0)
+            return rest > 0 and is_spent(scheduler._schedulers[-1], rest)
+    return isinstance(scheduler, schedulers.OneCycleLR | schedulers.PolynomialLR)
 
 
 def is_deepspeeds(scheduler: object) -> bool:

@@ -264,6 +264,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         max_parts=response.max_parts,
         accepts_warnings=response.accepts_warnings,
         origin=_origin_from(response.origin),
+        branch_point=(response.origin.branch_step, response.origin.branch_tokens),
         loaders=notes_from(response.loaders),
         is_branch=bool(response.origin.ancestor_uids),
     )

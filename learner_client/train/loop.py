@@ -22,7 +22,7 @@ from learner_client.train.data import LeasedBatches
 from learner_client.train.device import resolve_device, upload
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
-from learner_client.train.schedule import learning_rate_at
+from learner_client.train.schedule import RunSchedule
 from learner_client.train.setup import Setup, load_setup
 from learner_client.train.stopping import StopRequest
 
@@ -134,7 +134,9 @@ class Trainer:
         return Trackers(learner, own.tracker, folder=own.run_dir, name=own.learner_id)
 
     def _train(self, learner: Learner, trackers: Trackers) -> None:
-        learner.trace.trainer(self._device.type, self._clock.state(), self._setup.run)
+        run = self._setup.run
+        learner.trace.trainer(self._device.type, self._clock.state(), run, learner.branch_step)
+        self._schedule = RunSchedule(self._setup.trainer, run, learner.branch_step)
         next_batch, shard = self._batches(learner), learner.shard
         self._stop.defer_exit()
         while not (learner.finished or learner.draining or self._stop.is_set()):
@@ -179,9 +181,8 @@ class Trainer:
         """One step of the inner optimizer; returns the loss in nats per token."""
         trainer = self._setup.trainer
         position = self._clock.read(learner.global_step)
-        if self._setup.run.total_tokens and learner.settings.has_end:
-            position = learner.progress * trainer.total_global_steps
-        rate = learning_rate_at(position, trainer)
+        has_tokens = self._setup.run.total_tokens and learner.settings.has_end
+        rate = self._schedule.rate_at(position, learner.progress if has_tokens else None)
         batch = upload(inputs, self._device), upload(targets, self._device)
         loss, is_taken = inner_step(self._model, self._optimizer, batch, rate, trainer)
         if self._is_taken.read(is_taken) == 0:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
+from decoupled_diloco.settings import RunSettings
 from learner_client.train.settings import TrainSettings
 
 
@@ -26,3 +28,27 @@ def learning_rate_at(global_step: float, settings: TrainSettings) -> float:
     cosine = 0.5 * (1.0 + math.cos(math.pi * progress))
     floor = settings.min_learning_rate_ratio
     return settings.learning_rate * (floor + (1.0 - floor) * cosine)
+
+
+class RunSchedule:
+    """`learning_rate_at` for a position in a run, or in a branch with a schedule of its own.
+
+    Args:
+        settings: the trainer's, whose length counts the parent's steps.
+        run: the run's.
+        branch_step: the global step at which it branched from its parent, or 0.
+    """
+
+    def __init__(self, settings: TrainSettings, run: RunSettings, branch_step: int = 0) -> None:
+        self._first = branch_step if run.branch_schedule == "own" else 0
+        self._settings = settings
+        # A length that does not reach beyond the parent's steps can only be the branch's own.
+        if self._first and (length := settings.total_global_steps - self._first) > 0:
+            warmup = settings.warmup_steps if settings.warmup_steps <= length / 2 else length // 10
+            self._settings = replace(settings, total_global_steps=length, warmup_steps=warmup)
+
+    def rate_at(self, global_step: float, progress: float | None) -> float:
+        """Returns the rate. The learner's ``progress`` is given in a run with ``total_tokens``."""
+        if progress is None:
+            return learning_rate_at(max(global_step - self._first, 0), self._settings)
+        return learning_rate_at(progress * self._settings.total_global_steps, self._settings)

@@ -19,6 +19,7 @@ from decoupled_diloco.rpc.claims import Claim
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of, uid_of
+from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.telemetry.journal import Journal, Observer
 from decoupled_diloco.v1.types_pb2 import RunOrigin
 from decoupled_diloco.values.versions import Version
@@ -213,6 +214,8 @@ def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -
         origin.snapshots_url = str(resources.uploads.remote.url)
     if (parent := parent_of(description)) is not None:
         origin.ancestor_uids.extend(parent.uids)
+        origin.branch_step = SnapshotName.parse(parent.snapshot).global_step
+        origin.branch_tokens = inherited_tokens(description)
     checks = resources.check_capacity, resources.check_snapshots
     return JoinHandler(engine, store, *checks, origin, parent=parent)
 

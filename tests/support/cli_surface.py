@@ -19,7 +19,7 @@ SURFACE = {
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
-        --sites --skip-data --branch-from --step-timeout-s --stop-timeout-s
+        --sites --skip-data --branch-from --branch-schedule --step-timeout-s --stop-timeout-s
         --evaluate-every --port --name --run-dir --resume --snapshot --log-format
         --inner-optimizer --gpus-per-learner --shards --integration --fail-if-ended-early
         --overlap --strategy --grace-gamma --grace-min --startup-wait-s --smoothing --granularity

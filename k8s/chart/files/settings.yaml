@@ -39,6 +39,7 @@ run:
   data_length: {"default": 0}
   data_lease_length: {"default": 256}
   snapshot_every: {"default": 0}
+  branch_schedule: {"default": "auto", "choices": ["auto", "own", "parent"]}
   keep_snapshots: {"default": 2}
   snapshot_timeout_s: {"default": 300.0}
   push_floor_s: {"default": 1.0}
