@@ -337,7 +337,8 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         screen.show(line)
     if outcome.error is not None:
         raise outcome.error
-    if outcome.name == ENDED_EARLY:
+    has_ended_unmerged = outcome.exit_code == EXIT_OK and fleet.integration and newest is None
+    if outcome.name == ENDED_EARLY or has_ended_unmerged:
         _explain_early_end(resolved, newest, screen)
     return outcome.exit_code
 

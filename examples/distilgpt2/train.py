@@ -53,15 +53,13 @@ training = TrainingArguments(
     learning_rate=args.learning_rate,
     warmup_steps=4,
     per_device_train_batch_size=args.batch_size,
-    # Every learner, also a restarted one, draws the data in an order of its own.
-    data_seed=int.from_bytes(os.urandom(3)),
     logging_steps=2,
     eval_on_start=True,
     save_strategy="no",  # a restarted learner gets weights and optimizer state from the fleet
     dataloader_pin_memory=torch.cuda.is_available(),
     disable_tqdm=True,
 )
-with DilocoCallback() as diloco:
+with DilocoCallback(split_data=True) as diloco:
     trainer = Trainer(
         model,
         training,

@@ -47,6 +47,7 @@ def attach_hugging_face(module: ModuleType) -> None:
             return train(trainer, *args, **kwargs)
         _check_one_model(trainer.model)
         with DilocoCallback(split_data=splits_data()) as diloco, diloco.added_to(trainer):
+            diloco.is_script_unchanged = True
             return train(trainer, *args, **kwargs)
 
     @around(module.Trainer, "_save")
@@ -83,6 +84,7 @@ def attach_lightning(package: ModuleType) -> None:
             return fit(trainer, model, *args, **kwargs)
         _check_one_model(model)
         diloco = callback(split_data=splits_data())
+        diloco.is_script_unchanged = True
         trainer.callbacks.insert(0, diloco)
         try:
             return fit(trainer, model, *args, **kwargs)

@@ -6,21 +6,27 @@ import contextlib
 import logging
 import math
 import os
-from collections.abc import Callable, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict, replace
 from types import TracebackType
 from typing import Any, ClassVar, Final, Self
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decoupled_diloco.config.loading import ENV_PREFIX
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.data.vocabulary import tokenizer_fingerprint
+from learner_client.integrations.count import Count, Start, continued
+from learner_client.integrations.feed import Feed
 from learner_client.integrations.schedule import FleetSchedule, Span
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
@@ -33,6 +39,13 @@ _LOG = logging.getLogger(__name__)
 
 _SETTLING_SYNCS: Final = 2
 """Full syncs after which the estimate of a run's length is good enough for a warning."""
+_LEAST_SHARE: Final = 0.95
+"""A run that ends before this share of a trainer's steps cuts it short."""
+_FAR_FACTOR: Final = 100
+"""A power of ten this far beyond the run is likely meant as no limit, and is only logged."""
+
+_stages: Final[weakref.WeakKeyDictionary[object, list[int]]] = weakref.WeakKeyDictionary()
+"""For each model, the `Count.first_limit` of each trainer that has ended in this process."""
 
 
 class LearnerCallback:
@@ -45,7 +58,7 @@ class LearnerCallback:
             diloco.drive_scheduler(scheduler, span_of(scheduler))
             for batch in loader:
                 ...  # the trainer's step
-                if diloco.end_step(batch.numel(), loss.item()):
+                if diloco.end_step(batch.numel(), loss):
                     break
 
     A trainer with several ranks joins as an ``Island``, and all ranks make the same calls. The end
@@ -64,6 +77,8 @@ class LearnerCallback:
         splits_batches: whether the trainer itself splits a stream's batches over its ranks.
         split_data: the argument. A subclass does the splitting, because it knows the loader.
         stretch_schedule: the argument.
+        is_script_unchanged: whether a launcher has added the callback. In a run without a length,
+            the trainer's limit then takes its place.
         tokenizer: set it before the join, if the trainer has one. Its vocabulary becomes the
             fingerprint ``detected_tokenizer``, a difference in which is only a warning.
         while_joined: an ``ExitStack`` for changes to the trainer, which leaving the run undoes.
@@ -71,7 +86,8 @@ class LearnerCallback:
             following attributes.
         run_steps: the run's length in inner steps of a typical learner, or 0 if it has no end. With
             ``total_tokens`` it is an estimate that every round renews, and at first far too high.
-        fleet_steps: the fleet's progress in the same unit.
+        fleet_steps: the schedule's position in the same unit. It is the fleet's progress, or the
+            trainer's own if its limit ends the schedule.
     """
 
     splits_batches: ClassVar[bool] = False
@@ -87,6 +103,7 @@ class LearnerCallback:
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
         self.stretch_schedule = stretch_schedule
         self.split_data = split_data
+        self.is_script_unchanged = False
         self.tokenizer: object = None
         self._learner: Learner | Island | None = None
         self.while_joined = contextlib.ExitStack()
@@ -169,19 +186,37 @@ class LearnerCallback:
         self.while_joined.enter_context(learner)
         self._learner = learner
         self.figures = Figures(self._learner)
+        self._stages = _stages.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
 
     def _begin_progress(self) -> None:
         run = self.learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.
         self._round_steps = run.sync_interval / len(self.learner.status.versions)
-        self.run_steps = run.total_global_steps * self._round_steps
         self._max_steps = math.inf
         self._has_warned_of_limit = False
-        self._global_step = self.learner.global_step
-        self.fleet_steps = self._global_step * self._round_steps
         self._followers: list[Callable[[float], None]] = []
+        self._recorded = self._read_count()
+        self._count: Count | None = None
+        self._decays_at_limit = False
+        self._begin_schedule(is_own=self._branch_schedule == "own")
+
+    @property
+    def _branch_schedule(self) -> str:
+        """Only a leader that names the branch step also sends this setting."""
+        return self.learner.settings.branch_schedule if self.learner.branch_step else "parent"
+
+    def _begin_schedule(self, *, is_own: bool) -> None:
+        self._has_own_schedule = is_own
+        self._global_step = self._progress.global_step
+        self._steps_of_fleet = self._global_step * self._round_steps
         self._fit_run()
+        self._follow()
+
+    @property
+    def _progress(self) -> RunProgress:
+        progress = self.learner._view.progress
+        return progress.since_branch() if self._has_own_schedule else progress
 
     def leave(self) -> None:
         """Leaves the run, as the end of the ``with`` block does. Idempotent."""
@@ -219,10 +254,13 @@ class LearnerCallback:
         """
         run_length = self.run_steps / period if self.stretch_schedule else 0
         is_complete = self.learner.settings.has_end and self.learner.progress == 1
+        is_complete |= self._count is not None and self._count.is_complete
         if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
-            _LOG.warning(
+            remedy = "raise max_steps or the length of the schedule"
+            self._warn(
+                Reason.SCHEDULE_NOT_FITTED,
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
-                "at its final rate; raise max_steps or the length of the schedule"
+                f"at its final rate; {OWN_SCHEDULE_ADVICE if self.learner.branch_step else remedy}",
             )
         schedule = FleetSchedule(scheduler, span, run_length)
         self.while_joined.callback(schedule.release)
@@ -245,7 +283,7 @@ class LearnerCallback:
     def limit_run(self, max_steps: float) -> None:
         """Declares the trainer's own step limit, before `drive_scheduler`.
 
-        If it precedes the end of the run, schedules end there, and a warning says so.
+        If it precedes the end of the run, schedules end there. A warning says if the two differ.
         """
         self._max_steps = min(self._max_steps, max_steps)
         self._fit_run()
@@ -257,25 +295,146 @@ class LearnerCallback:
         """
         run = self.learner.settings
         reached = self._global_step * self._round_steps
+        length = self._progress.last_step * self._round_steps
         if run.total_tokens:
-            progress = self.learner.progress
-            self.run_steps = reached / progress if reached and progress else run.total_tokens
+            share = self._progress.share
+            length = reached / share if reached and share else run.total_tokens
         is_settled = not run.total_tokens or reached >= _SETTLING_SYNCS * run.sync_interval
-        if self._max_steps < self.run_steps and is_settled and not self._has_warned_of_limit:
+        if length and is_settled and not self._has_warned_of_limit:
+            self._warn_of_limit(length)
+        self._ends_at_limit = is_settled and self._max_steps < (length or math.inf)
+        self.run_steps: float = min(length, self._max_steps)
+        if self._ends_at_limit and self.is_script_unchanged:
+            self.run_steps = self._max_steps
+
+    def _warn_of_limit(self, length: float) -> None:
+        setting = "total_tokens" if self.learner.settings.total_tokens else "total_global_steps"
+        # In local mode, the script itself gives both lengths.
+        is_local = self._options.get("mode") == "local"
+        if self._max_steps < length:
             self._has_warned_of_limit = True
             _LOG.warning(
                 "the trainer stops after %d steps and the run takes about %d, so the learning-rate "
                 "schedule ends early; raise max_steps, or lower the run's %s",
                 self._max_steps,
-                self.run_steps,
-                "total_tokens" if run.total_tokens else "total_global_steps",
+                length,
+                setting,
             )
-        self.run_steps = min(self.run_steps, self._max_steps)
+        elif length < _LEAST_SHARE * self._max_steps < math.inf and not is_local:
+            self._has_warned_of_limit = True
+            self._warn_of_cut(length, self._max_steps)
+
+    def _warn_of_cut(self, length: float, limit: float) -> None:
+        message = (
+            f"the run ends after about {length:,.0f} of the trainer's {limit:,.0f} steps. To train "
+            "all of them, give the run no length: total_global_steps = 0, and no total_tokens"
+        )
+        if limit >= _FAR_FACTOR * length and math.log10(limit).is_integer():
+            _LOG.warning(message)
+        else:
+            self._warn(Reason.TRAINER_LENGTH, message)
+
+    def _warn(self, reason: Reason, message: str) -> None:
+        """Adds to the run's warnings. Only the call on rank 0 has an effect."""
+        if (session := self.learner._session) is not None:
+            session.warn(reason, message)
+
+    # -- a trainer's own count -------------------------------------------------------------
+
+    def _read_count(self) -> Count | None:
+        """Returns the count of the last trainer on this data shard. Only rank 0 records it."""
+        learner = self.learner
+        count = Count.read(learner._call("count", lambda _: learner._position.trainer))
+        return count and count.after(learner.local_step - count.local_step)
+
+    def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
+        """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
+        batches = self.learner.resume_loader(loader, **options)
+        self.while_joined.callback(batches.close)
+        return Feed(loader, batches)
+
+    def _continue_count(
+        self, own: Count, feed: Feed | None, *, counts_epochs: bool, lengths: Sequence[float]
+    ) -> Count:
+        """Returns where the trainer goes on, and records its steps from there. All ranks call it.
+
+        Args:
+            own: the trainer's plan, and the place that its own checkpoint has given it.
+            feed: its data, unless the script or the leases position that.
+            counts_epochs: whether its limit follows from a number of epochs.
+            lengths: the inner steps of each of its schedules that has an end.
+        """
+        learner, run = self.learner, self.learner.settings
+        own = replace(
+            own,
+            stage=len(self._stages),
+            first_limit=next(iter(self._stages), own.limit),
+            branch_step=learner.branch_step,
+        )
+        is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
+        self._decays_at_limit = any(is_fitted or x <= own.limit for x in lengths)
+        start = Start(
+            own=own,
+            counts_epochs=counts_epochs,
+            is_same_data=feed is None or feed.batches.is_resumed,
+            decays=self._decays_at_limit,
+            may_repeat=not self._decays_at_limit and (run.has_end or not self.is_script_unchanged),
+            branch_schedule=self._branch_schedule,
+            parent_steps=learner.branch_step * self._round_steps,
+            fleet_steps=self.fleet_steps,
+            run_steps=self.run_steps or math.inf,
+        )
+        self._count = Count(**learner._call("count", lambda _: asdict(self._decide(start))))
+        self._max_steps = own.limit or math.inf
+        self._begin_schedule(is_own=self._has_own_schedule or self._count.has_own_schedule)
+        return self._count
+
+    def _decide(self, start: Start) -> Count:
+        learner, own, recorded = self.learner, start.own, self._recorded
+        if recorded is None and learner.local_step and not (own.step or learner.finished):
+            # An earlier release has taken those steps, or a loop of another kind.
+            recorded = replace(own, branch_step=0).after(learner.local_step)
+        if recorded is not None and recorded.is_past(own):
+            count = replace(own.after(own.limit - own.step), is_complete=True)
+        else:
+            count = continued(recorded, start)
+        if count.is_complete:
+            _LOG.warning("the trainer has reached its limit before, and takes no further step")
+        elif count.step > own.step:
+            _LOG.warning("the trainer continues at step %d, in epoch %d", count.step, count.epoch)
+        if recorded is None or recorded.stage != own.stage:
+            return count
+        if recorded.branch_step == own.branch_step:
+            if not (count.step or count.is_complete):
+                self._warn(
+                    Reason.TRAINER_LENGTH,
+                    f"the trainer had taken {recorded.step:,} steps, and counts from 0 again, "
+                    f"because {'it was complete' if recorded.is_complete else 'its data is new'}. "
+                    "To continue that count instead, resume from the trainer's checkpoint",
+                )
+        elif start.branch_schedule == "auto" and not (start.is_same_data or count.has_own_schedule):
+            self._warn(
+                Reason.SCHEDULE_NOT_FITTED,
+                f"this branch has new data, but continues its parent's schedule, and the trainer "
+                f"is at step {count.step:,}; {OWN_SCHEDULE_ADVICE}",
+            )
+        return count
+
+    def _end_stage(self) -> None:
+        """Notes that the trainer has ended without an error, so a further one is no restart."""
+        count = self._count or self._recorded or Count()  # A complete trainer may never begin.
+        self._stages.append(count.first_limit)
+
+    def _placed(self, count: Count) -> Count:
+        """Returns a count with the trainer's epoch and batch at the end of the current step."""
+        return count
+
+    # -- stepping --------------------------------------------------------------------------
 
     def end_step(
         self,
-        num_tokens: int,
-        loss: float | None = None,
+        num_tokens: int | Tensor,
+        loss: float | Tensor | None = None,
         num_samples: int | None = None,
         *,
         is_last: bool = False,
@@ -296,6 +455,14 @@ class LearnerCallback:
             DilocoError: as ``Learner.step``.
         """
         learner = self.learner
+        if self._count is not None:
+            self._count = replace(
+                self._placed(self._count),
+                step=self._count.step + 1,
+                local_step=learner.local_step + 1,
+                is_complete=is_last,
+            )
+            learner._position.trainer = {} if learner._rank else asdict(self._count)
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         # Reading `draining` would declare that the script can tell a stop from the end.
         is_over = learner.finished or learner.status.state is State.DRAINING
@@ -306,13 +473,22 @@ class LearnerCallback:
 
     def _advance(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
-        global_step = self.learner.global_step
+        global_step = self._progress.global_step
         reached = global_step * self._round_steps
         if global_step == self._global_step:
-            self.fleet_steps = min(self.fleet_steps + 1, reached + self._round_steps)
+            self._steps_of_fleet = min(self._steps_of_fleet + 1, reached + self._round_steps)
         else:
-            self._global_step, self.fleet_steps = global_step, reached
+            self._global_step, self._steps_of_fleet = global_step, reached
             self._fit_run()
+        self._follow()
+
+    def _follow(self) -> None:
+        """Moves the schedules. By the fleet's steps, a delayed trainer would end at a rate of 0."""
+        self.fleet_steps: float = self._steps_of_fleet
+        count = self._count
+        is_by_count = self._ends_at_limit and self._decays_at_limit
+        if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
+            self.fleet_steps = count.late_steps + count.step * num_left / count.limit
         for follow in self._followers:
             follow(self.fleet_steps)
 

@@ -15,19 +15,21 @@ from typing import Any
 
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import parse_flag_from_env
+from torch import Tensor
 from torch.distributed.fsdp import FullyShardedDataParallel
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import has_length
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island
-from learner_client.data.loaders import length_of, swapped
+from learner_client.data.loaders import follows_local_step, length_of, swapped
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.count import Count
+from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.leasing import LeasedEpochs
 from learner_client.integrations.loading import ShardedStream
-from learner_client.integrations.position import continuing, set_batch_sampler
-from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.schedule import Span, can_follow, span_of
 from learner_client.integrations.splitting import share_of
+from learner_client.integrations.unchanged import wrapped
 from learner_client.model.deepspeed import inner_optimizer, is_engine
 
 _LOG = logging.getLogger(__name__)
@@ -42,8 +44,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             Trainer(model, args, train_dataset=data, callbacks=[diloco]).train()
 
     Use the ``with`` block, because the Trainer does not notify callbacks of exceptions. Token
-    counts come from the Trainer. They exclude padding unless ``include_num_input_tokens_seen`` is
-    set otherwise.
+    counts exclude padding. With ``include_num_input_tokens_seen``, they are those of the Trainer.
     """
 
     splits_batches = True
@@ -96,12 +97,9 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         is_stream = isinstance(getattr(data, "dataset", data), ShardedStream)
         if is_resumed and is_stream and not args.ignore_data_skip:
             raise _conflict("a ShardedStream skips what was trained; set ignore_data_skip=True")
-        if args.include_num_input_tokens_seen == "no":
-            args.include_num_input_tokens_seen = "non_padding"
-            logging.getLogger("transformers.trainer").addFilter(_is_not_about_padding)
         self.tokenizer = kwargs.get("processing_class")
-        self._tokens_seen = int(state.num_input_tokens_seen)
         self._loss: float | None = None
+        self._has_counted = False
         self._join_with(kwargs["model"], kwargs["optimizer"], is_resumed=is_resumed)
         loader = kwargs["train_dataloader"]
         self._leased: LeasedEpochs | None = None
@@ -110,18 +108,23 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             self._take_leases(loader, args)
         else:
             self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
-        if not (is_resumed or args.ignore_data_skip):
-            self._continue_data(loader, args)
-        self.limit_run(state.max_steps)
         scheduler = kwargs["lr_scheduler"]
         if isinstance(scheduler, AcceleratedScheduler):  # DeepSpeed has created it, and steps it.
             scheduler = scheduler.scheduler
+        span = span_of(scheduler, state.max_steps) if can_follow(scheduler) else None
+        if span is not None and 0 < args.warmup_steps < 1:
+            # A fractional warm-up stretches with the schedule.
+            span = dataclasses.replace(span, warmup=0)
+        control.should_training_stop |= self._continue(loader, span).is_complete
+        self._tokens_seen = int(state.num_input_tokens_seen)
         if can_follow(scheduler):
-            span = span_of(scheduler, state.max_steps)
-            if span is not None and 0 < args.warmup_steps < 1:
-                # A fractional warm-up stretches with the schedule.
-                span = dataclasses.replace(span, warmup=0)
             self.drive_scheduler(scheduler, span)
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Undoes what kept the Trainer from skipping batches that the learner had skipped."""
+        self._until_first_step.close()
 
     def on_substep_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -134,16 +137,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Ends the inner step. Stops training if the run is complete or the learner is draining."""
-        before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)
-        if not self._tokens_seen:
-            raise _conflict(
-                "the Trainer counts no tokens, so this learner would have no weight; set "
-                "model.main_input_name to the key of a batch that holds them"
-            )
-        # The Trainer has summed over all ranks, also over those that share a batch. An island sums
-        # again over its data-parallel ranks, so only the first passes the tokens.
-        index, count = self.learner.data_parallel if isinstance(self.learner, Island) else (0, 1)
-        num_tokens = 0 if index else (self._tokens_seen - before) * count // args.world_size
+        num_tokens = self._tokens_of_step(args, state)
         if self._leased is not None:
             self._leased.on_batch_trained()
         elif self._epoch_steps:
@@ -172,9 +166,28 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         """Adopts the published parameters, unless the Trainer loaded its best model, and leaves."""
+        self._end_stage()
         with self.while_joined:
             if not (args.load_best_model_at_end and state.best_model_checkpoint):
                 self.learner.adopt_published()
+
+    def _tokens_of_step(self, args: TrainingArguments, state: TrainerState) -> int | Tensor:
+        before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)
+        if self._tokens_seen > before:
+            # The Trainer has summed over all ranks, also over those that share a batch. An island
+            # sums again over its data-parallel ranks, so only the first passes the tokens.
+            learner = self.learner
+            index, count = learner.data_parallel if isinstance(learner, Island) else (0, 1)
+            return 0 if index else int((self._tokens_seen - before) * count // args.world_size)
+        if self._loop.num_tokens is not None:
+            self._has_counted = True
+            return self._loop.num_tokens
+        if not (self._has_counted or self._tokens_seen):
+            raise _conflict(
+                "the Trainer counts no tokens, so this learner would have no weight; set "
+                "model.main_input_name to the key of a batch that holds them"
+            )
+        return 0
 
     def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
         engine: Any = getattr(_calling_trainer(), "model_wrapped", None)
@@ -222,27 +235,59 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             whole = self._loader_of(0, 1)
             self._leased = LeasedEpochs(self.learner, whole, length_of(loader))
             on_failure.pop_all()
-        set_batch_sampler(whole.base_dataloader, self._leased)
+        vars(whole.base_dataloader).update(batch_sampler=self._leased)  # It refuses an assignment.
         _become(loader, whole)
         # The leases hold the position. Batches that the Trainer skipped would never be trained.
         self.while_joined.enter_context(swapped(args, ignore_data_skip=True))
 
-    def _continue_data(self, loader: Any, args: TrainingArguments) -> None:
-        position = continuing(
-            getattr(loader, "base_dataloader", loader),  # Accelerate wraps the loader.
-            self.learner.local_step,
-            batches_per_step=args.gradient_accumulation_steps,
-            batches_per_epoch=len(loader) if has_length(loader) else None,
+    def _continue(self, loader: Any, span: Span | None) -> Count:
+        """Takes the Trainer and its data to where this data shard was."""
+        trainer = _calling_trainer()
+        args = trainer.args
+        self._loop = loop = TrainerLoop(trainer, loader)
+        self._until_first_step = self.while_joined.enter_context(contextlib.ExitStack())
+        self.while_joined.enter_context(wrapped(trainer, "get_batch_samples", loop.fetch))
+        own = loop.count()
+        if not (args.ignore_data_skip or follows_local_step(loader)):
+            if loop.source is not None:
+                start = own.epoch * length_of(loop.source) + own.batch * loop.num_parts
+                loop.feed = self._open_feed(
+                    loop.source,
+                    batches_per_step=own.step_batches * loop.num_parts,
+                    start=start if own.step and self._recorded is None else None,
+                )
+            self._until_first_step.enter_context(swapped(args, ignore_data_skip=True))
+            if own.batch:  # The Trainer would do this after its own skipping.
+                checkpoint = _calling_variables().get("resume_from_checkpoint")
+                self._until_first_step.callback(trainer._load_rng_state, checkpoint)
+        lengths = [span.length] if span else []
+        count = self._continue_count(
+            own, loop.feed, counts_epochs=args.max_steps < 0, lengths=lengths
         )
-        self.while_joined.enter_context(position)
+        loop.move_to(count)
+        if loop.feed is not None:
+            # The Trainer's planned epochs must still hold all the steps that remain.
+            num_done = min(
+                count.batch, (count.step - own.epoch * own.epoch_steps) * own.step_batches
+            )
+            loop.feed.align(count, num_done=max(num_done, 0))
+        return count
+
+    def _placed(self, count: Count) -> Count:
+        return self._loop.placed(count)
 
 
 def _calling_trainer() -> Any:
     """Returns the Trainer that runs the current hook, or None. No hook receives it."""
+    return _calling_variables().get("self")
+
+
+def _calling_variables() -> dict[str, Any]:
+    """Returns the local variables of the Trainer's method that runs the current hook."""
     frame = inspect.currentframe()
     while frame is not None and not isinstance(frame.f_locals.get("self"), Trainer):
         frame = frame.f_back
-    return None if frame is None else frame.f_locals["self"]
+    return {} if frame is None else frame.f_locals
 
 
 def _become(loader: Any, other: Any) -> None:
@@ -261,8 +306,3 @@ def _hides_parameters(args: TrainingArguments, model: Any) -> bool:
 
 def _conflict(message: str) -> UsageError:
     return UsageError(Reason.CONFIG_CONFLICT, message)
-
-
-def _is_not_about_padding(record: logging.LogRecord) -> bool:
-    """The Trainer warns of every batch without a mask, although all of its tokens should count."""
-    return "method to count non-padding tokens" not in str(record.msg)

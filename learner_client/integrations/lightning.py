@@ -6,7 +6,8 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -16,8 +17,10 @@ from lightning.pytorch.utilities.data import extract_batch_size
 from decoupled_diloco.errors import EXIT_TERMINATED, Reason, UsageError
 from learner_client import Island
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.position import continuing
-from learner_client.integrations.schedule import Span, can_follow, span_of
+from learner_client.integrations.count import Count
+from learner_client.integrations.feed import Feed
+from learner_client.integrations.lightning_loop import FitLoop
+from learner_client.integrations.schedule import Span, can_follow, move, span_of
 from learner_client.integrations.splitting import loader_of_share
 
 
@@ -46,7 +49,7 @@ class DilocoCallback(LearnerCallback, Callback):
         self,
         *,
         learner_id: str | None = None,
-        count_tokens: Callable[[Any], int] = extract_batch_size,
+        count_tokens: Callable[[Any], int | torch.Tensor] = extract_batch_size,
         **options: Any,
     ) -> None:
         super().__init__(learner_id=learner_id, **options)
@@ -78,44 +81,48 @@ class DilocoCallback(LearnerCallback, Callback):
             usual["data_parallel"] = place["rank"], place["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
         self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
+        self._loop = FitLoop(trainer)
         if self.split_data:
             self._split_loaders_of(trainer)
+        self._feed: Feed | None = None
+        self._is_training = False
+        self.while_joined.enter_context(self._loop.controlled(partial(self._on_loader, trainer)))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Continues the data, and takes control of the schedulers that Lightning has restored."""
+        """Continues the count and the data, and takes control of the restored schedulers."""
         if trainer.ckpt_path is not None and trainer.strategy.restore_checkpoint_after_setup:
             self.learner.adopt_published()  # The checkpoint was loaded after the join.
-        is_new = trainer.ckpt_path is None and not trainer.global_step
-        if is_new and self.learner.settings.data_mode == "shards":
-            self._continue_data(trainer)
-        accumulated, limit = trainer.accumulate_grad_batches, trainer.estimated_stepping_batches
-        has_limit = 0 <= limit < math.inf
-        if has_limit:
-            self.limit_run(limit)
-        for config in trainer.lr_scheduler_configs:
-            scheduler: Any = config.scheduler
-            if config.reduce_on_plateau or not can_follow(scheduler):
-                continue
+        own = self._loop.count()
+        schedules = list(_schedules_of(trainer, own))
+        self._continue(
+            trainer, own, [span.length * period for _, span, period in schedules if span]
+        )
+        for config, span, period in schedules:
             if config.interval == "step":
-                # The frequency counts batches, but Lightning checks it only on optimizer steps.
-                period = math.lcm(config.frequency, accumulated) // accumulated
-                span = span_of(scheduler, int(limit) // period if has_limit else None)
-                self.drive_scheduler(scheduler, span, period=period)
-            elif self.run_steps and self.stretch_schedule:
+                self.drive_scheduler(config.scheduler, span, period=period)
+            elif self.run_steps and self.stretch_schedule and span and span.length:
                 # Epochs differ between learners and may never end, so divide the run evenly.
-                span = span_of(scheduler, trainer.max_epochs)
-                if span is not None and span.length:
-                    even = Span(span.length)
-                    self.drive_scheduler(scheduler, even, period=self.run_steps / span.length)
+                even = Span(span.length)
+                self.drive_scheduler(config.scheduler, even, period=self.run_steps / span.length)
+            elif trainer.current_epoch > own.epoch:
+                move(config.scheduler, trainer.current_epoch // config.frequency)
+        if self.is_script_unchanged and trainer.max_epochs == -1 and not self.run_steps:
+            self._warn(
+                Reason.TRAINER_LENGTH,
+                "neither the trainer nor the run has a length, so it trains until it is stopped; "
+                "set max_steps, max_epochs or the run's total_tokens",
+            )
         self._begin_step(trainer)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
         """Counts the batch. Stops the trainer if the run is complete or the learner is draining."""
+        if self._feed is not None:
+            self._feed.on_trained(1)
         if batch is None:  # Lightning skipped this batch.
             return
-        self._num_tokens += int(self._count_tokens(batch))
+        self._num_tokens += self._count_tokens(batch)
         if self.learner.settings.data_mode == "leases":
             self._num_samples += extract_batch_size(batch)
         if isinstance(outputs, Mapping) and (loss := outputs.get("loss")) is not None:
@@ -123,7 +130,7 @@ class DilocoCallback(LearnerCallback, Callback):
             self._losses.append(loss.detach() * trainer.accumulate_grad_batches)
         if trainer.global_step == self._began_at:
             return
-        mean = torch.stack(self._losses).mean().item() if self._losses else None
+        mean = torch.stack(self._losses).mean() if self._losses else None
         # With a limit on its batches, an epoch is no pass over the data.
         if trainer.limit_train_batches == 1 and 1 < trainer.num_training_batches < math.inf:
             epoch_steps = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
@@ -131,7 +138,10 @@ class DilocoCallback(LearnerCallback, Callback):
         if self.end_step(self._num_tokens, mean, self._num_samples, is_last=_is_at_limit(trainer)):
             _stop(trainer)
         if trainer.loggers:
-            pl_module.log_dict(self.figures.read(), batch_size=1)
+            # Lightning would copy plain numbers to the device, and wait for it.
+            figures = self.figures.read().items()
+            on_host = {name: torch.tensor(float(x), device="cpu") for name, x in figures}
+            pl_module.log_dict(on_host, batch_size=1)
         self._begin_step(trainer)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -150,6 +160,7 @@ class DilocoCallback(LearnerCallback, Callback):
         Raises:
             SIGTERMException: after a SIGTERM in the last batch, which Lightning would swallow.
         """
+        self._end_stage()
         self.leave()
         if trainer.received_sigterm:
             raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
@@ -187,25 +198,85 @@ class DilocoCallback(LearnerCallback, Callback):
 
         strategy.process_dataloader = split
         self.while_joined.callback(delattr, strategy, "process_dataloader")
+        self._loop.drop_loader()  # `estimated_stepping_batches` may have created it already.
 
-    def _continue_data(self, trainer: Trainer) -> None:
+    def _continue(self, trainer: Trainer, own: Count, lengths: list[float]) -> None:
+        """Takes the trainer and its data to where this data shard was."""
+        loop, recorded = self._loop, self._recorded
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
-        position = continuing(
-            trainer.train_dataloader,
-            self.learner.local_step,
-            batches_per_step=trainer.accumulate_grad_batches,
-            batches_per_epoch=None if is_reloaded else trainer.num_training_batches,
-        )
-        if self.while_joined.enter_context(position):
-            # Lightning starts the first epoch's iterator before any hook can see the loader.
-            fetcher: Any = trainer.fit_loop._data_fetcher
-            iter(fetcher)
+        counts_epochs = own.limit != trainer.max_steps
+        if recorded is not None:
+            loop.restore_dataset_epoch(recorded)
+        if not is_reloaded:
+            self._feed_loop(trainer, is_anew=recorded is None and own.step > 0)
+        count = self._continue_count(own, self._feed, counts_epochs=counts_epochs, lengths=lengths)
+        if loop.has_restored_loader and count.step > own.step:
+            self._warn(
+                Reason.DATA_REPLAYED,
+                f"Lightning's checkpoint has set the loader back by {count.step - own.step} steps, "
+                "whose data is trained again; save more often, or start without ckpt_path",
+            )
+        if count.totals or count.step > own.step:  # Otherwise the place is the trainer's own.
+            loop.move_to(count)
+        if count.is_complete:
+            _stop(trainer)
+        elif is_reloaded:  # The script may choose the data by the epoch, which is known only now.
+            if count.epoch != own.epoch:
+                loop.reload()
+            self._feed_loop(trainer, is_anew=not count.batch)
+        if self._feed is not None and (count.batch or not is_reloaded):
+            self._feed.align(count, num_done=count.batch)
+        self._is_training = True
+
+    def _on_loader(self, trainer: Trainer) -> None:
+        if self._is_training:
+            self._feed_loop(trainer, is_anew=True)
+
+    def _feed_loop(self, trainer: Trainer, *, is_anew: bool) -> None:
+        """Passes the current loader through the learner, which records its position."""
+        loop = self._loop
+        if self._feed is not None:
+            self._feed.batches.close()
+            self._feed = None
+        if self.learner.settings.data_mode == "shards" and (loader := loop.loader) is not None:
+            self._feed = self._open_feed(
+                loader,
+                batches_per_step=trainer.accumulate_grad_batches,
+                start=0 if is_anew else None,
+                set_epoch=self._set_epoch,
+            )
+            loop.read_from(self._feed)
+
+    def _set_epoch(self, epoch_of_data: int) -> None:
+        """Sets the samplers' epoch to resume them, and whenever it is not the trainer's."""
+        count = self._count if self._is_training else self._recorded
+        if count is None or count.is_shifted:
+            self._loop.set_sampler_epoch(epoch_of_data)
+        elif not self._is_training:  # The position of the data is that of its last batch.
+            self._loop.set_sampler_epoch(count.epoch - (count.batch == 0))
+
+    def _placed(self, count: Count) -> Count:
+        return self._loop.placed(count)
 
     def _begin_step(self, trainer: Trainer) -> None:
         self._began_at: int = trainer.global_step
-        self._num_tokens: int = 0
+        self._num_tokens: int | torch.Tensor = 0
         self._num_samples: int = 0
         self._losses: list[torch.Tensor] = []
+
+
+def _schedules_of(trainer: Trainer, plan: Count) -> Iterator[tuple[Any, Span | None, int]]:
+    """Yields the config, phases and inner steps per step of each scheduler without a metric."""
+    for config in trainer.lr_scheduler_configs:
+        if config.reduce_on_plateau or not can_follow(config.scheduler):
+            continue
+        if config.interval == "step":
+            # The frequency counts batches, but Lightning checks it only on optimizer steps.
+            period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
+            yield config, span_of(config.scheduler, plan.limit // period or None), period
+        else:
+            period = config.frequency * plan.epoch_steps
+            yield config, span_of(config.scheduler, trainer.max_epochs), period
 
 
 def _is_at_limit(trainer: Trainer) -> bool:

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from learner_client.step.spans import Span, is_deepspeeds, span_of
 
-__all__ = ["FleetSchedule", "Span", "can_follow", "span_of", "stretched"]
+__all__ = ["FleetSchedule", "Span", "can_follow", "move", "span_of", "stretched"]
 
 _FAR_STEPS: Final = 100
 """Beyond this many steps, a scheduler with a closed form jumps instead of stepping."""
@@ -47,7 +47,7 @@ class FleetSchedule:
         scheduler, held = self._scheduler, type(self._scheduler)
         scheduler.__class__ = self._class
         try:
-            _move(scheduler, step)
+            move(scheduler, step)
         finally:
             scheduler.__class__ = held
         if isinstance(scheduler, schedulers.LambdaLR):
@@ -96,7 +96,7 @@ def _knots(span: Span, run_length: float) -> list[tuple[float, float]]:
     ]
 
 
-def _move(scheduler: LRScheduler, step: int) -> None:
+def move(scheduler: LRScheduler, step: int) -> None:
     """Moves a scheduler to a step. If it is ahead and cannot rewind, it stays where it is."""
     if is_deepspeeds(scheduler):
         if vars(scheduler)["last_batch_iteration"] != step - 1:  # They count from -1.

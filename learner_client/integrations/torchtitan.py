@@ -30,6 +30,7 @@ from torchtitan.trainer import Trainer
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.count import Count
 from learner_client.integrations.schedule import can_follow, span_of
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.unchanged import around, own_folder, splits_data
@@ -120,11 +121,15 @@ class _Membership(LearnerCallback):
                 Reason.CONFIG_CONFLICT,
                 "torchtitan chooses its samples itself; serve data_mode = shards",
             )
-        self.is_over = learner.finished
+        # The end of the run replaces the config's, so it is no limit.
+        length = trainer.config.training.steps
+        own = Count(step=trainer.step, limit=0 if learner.settings.has_end else length)
+        count = self._continue_count(own, None, counts_epochs=False, lengths=[length])
+        self.is_over = learner.finished or count.is_complete
         if not self.is_over:
             with learner.paused():
-                self._continue_data(functools.partial(load, step=step))
-        trainer.step = max(trainer.step, learner.local_step)
+                self._continue_data(functools.partial(load, step=step), count.step)
+        trainer.step = count.step
         self._follow_run()
         trainer.metrics_processor.log = functools.partial(self._log, trainer.metrics_processor.log)
         return is_loaded
@@ -151,7 +156,7 @@ class _Membership(LearnerCallback):
         with self._loading(lambda name: name == _MODEL):
             return load()
 
-    def _continue_data(self, load: Callable[[], bool]) -> None:
+    def _continue_data(self, load: Callable[[], bool], step: int) -> None:
         """Builds the loader of this island's share, and moves it past the data it has trained."""
         trainer = self._trainer
         accumulated = trainer.gradient_accumulation_steps
@@ -169,7 +174,7 @@ class _Membership(LearnerCallback):
                     "so it is not used."
                 )
                 self._replace_loader(per_step)
-        if (num_steps := self.learner.local_step - position) > 0:
+        if (num_steps := step - position) > 0:
             logger.info(f"Skipping the data of {num_steps} steps that no checkpoint covers")
             batches = iter(trainer.dataloader)
             for _ in itertools.islice(batches, num_steps * per_step):
@@ -213,12 +218,14 @@ class _Membership(LearnerCallback):
         training = self._trainer.config.training
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
             self.drive_scheduler(scheduler, span_of(scheduler, training.steps))
-        if self.run_steps:
+        if self.learner.settings.has_end:
             tokens = self.learner.settings.total_tokens
             length = f"{tokens:,} tokens" if tokens else f"about {self.run_steps:.0f} steps"
             logger.info(
                 f"The run ends after {length}, which replaces training.steps = {training.steps}"
             )
+            if not tokens and self.run_steps < training.steps:
+                self._warn_of_cut(self.run_steps, training.steps)
             training.steps = sys.maxsize
 
     def _log(

@@ -4,11 +4,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import urllib.parse
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
@@ -66,3 +67,17 @@ def around(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
         setattr(owner, name, method)
 
     return replace
+
+
+@contextlib.contextmanager
+def wrapped(owner: Any, name: str, wrapper: Callable[..., Any], *args: Any) -> Iterator[None]:
+    """Like `around`, for one object and until the block ends. ``args`` follow the original."""
+    own = vars(owner).get(name)
+    vars(owner)[name] = functools.partial(wrapper, getattr(owner, name), *args)
+    try:
+        yield
+    finally:
+        if own is None:
+            del vars(owner)[name]
+        else:
+            vars(owner)[name] = own

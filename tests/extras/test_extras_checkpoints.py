@@ -13,11 +13,13 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from examples.common import SAMPLES
 from learner_client import OptimizerState
 from learner_client.integrations import huggingface, lightning
-from learner_client.integrations.position import continuing
 from tests.extras.trainers import QUIET, Module, hf_trainer, local, pl_trainer
 from tests.support.learner.learner_kit import alone, descend, make_model
 
 pytestmark = QUIET
+
+CHAINED = {"save_strategy": "no", "lr_scheduler_type": "constant"}
+"""Each start trains ``max_steps`` more. With a decay, the later ones would have a rate of 0."""
 
 
 @pytest.mark.parametrize("library", [huggingface, lightning], ids=["huggingface", "lightning"])
@@ -27,7 +29,7 @@ def test_a_restarted_trainer_keeps_its_optimizer_state(library, serve, tmp_path,
     for num_steps in (3, 6):
         diloco = library.DilocoCallback(address=run.address, learner_id="a")
         if library is huggingface:
-            (trainer := hf_trainer(tmp_path, diloco, max_steps=3, save_strategy="no")).train()
+            (trainer := hf_trainer(tmp_path, diloco, max_steps=3, **CHAINED)).train()
             optimizer = trainer.optimizer
         else:
             (trainer := pl_trainer(diloco, max_steps=3)).fit(Module(diloco))
@@ -70,7 +72,7 @@ def test_quantized_state_is_restored_and_trains_on(tmp_path):
 
 def hf_batches(folder, num_steps, **arguments):
     diloco, seen = local(huggingface, 0, checkpoints=folder), []
-    trainer = hf_trainer(folder, diloco, max_steps=num_steps, save_strategy="no", **arguments)
+    trainer = hf_trainer(folder, diloco, max_steps=num_steps, **CHAINED, **arguments)
     trainer.model.register_forward_pre_hook(
         lambda _, __, batch: seen.append(batch["input_ids"].tolist()), with_kwargs=True
     )
@@ -107,27 +109,28 @@ def test_a_restarted_trainer_continues_its_data(train, options, tmp_path, caplog
     parts = [x for steps in (3, 10, 3, 2) for x in train(tmp_path / "parts", steps, **options)]
     assert len(parts) == 54
     assert parts == train(tmp_path / "whole", 18, **options)
-    assert "cannot skip" not in caplog.text
+    assert "DATA_NOT_RESUMED" not in caplog.text
     assert "FRESH_STATE" not in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("train", "options", "num_warnings"),
-    [(hf_batches, {"ignore_data_skip": True}, 0), (pl_batches, {"limit_train_batches": 9}, 1)],
-)
-def test_a_loader_that_must_not_skip_starts_again(train, options, num_warnings, tmp_path, caplog):
-    assert train(tmp_path, 2, **options) == train(tmp_path, 2, **options)
-    assert caplog.text.count("cannot skip their data") == num_warnings
+def test_a_loader_that_must_not_skip_starts_again(tmp_path):
+    first, second = (hf_batches(tmp_path, 2, ignore_data_skip=True) for _ in range(2))
+    assert first == second
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_each_rank_continues_its_share_of_an_uneven_epoch(rank):
+def test_each_rank_continues_its_share_of_an_uneven_epoch(rank, tmp_path):
     ranks = {"num_processes": 2, "process_index": rank}
-    whole, resumed = (
+    whole, *parts = (
         prepare_data_loader(loader, use_seedable_sampler=True, data_seed=1, **ranks)
-        for loader in (DataLoader(range(19), 2, shuffle=True) for _ in range(2))
+        for loader in (DataLoader(range(19), 2, shuffle=True) for _ in range(3))
     )
-    expected = [x.tolist() for _ in range(4) for x in whole]
-    with continuing(resumed.base_dataloader, 4, batches_per_step=2, batches_per_epoch=5):
-        assert resumed.total_batch_size == 4
-        assert [x.tolist() for _ in range(2) for x in resumed] == expected[7:17]
+    seen = []
+    for loader in parts:
+        model = make_model()
+        optimizer = torch.optim.AdamW(model.parameters())
+        with alone(model, optimizer, checkpoints=tmp_path) as learner:
+            for batch in islice(learner.resume_loader(loader.base_dataloader), 7):
+                seen.append(batch.tolist())
+                descend(model, optimizer)
+    assert seen == [x.tolist() for _ in range(3) for x in whole][:14]

@@ -81,7 +81,9 @@ def test_data_that_cannot_be_split_is_refused(loader):
 
 
 def train_hugging_face(diloco, folder, seen: list[int], num_steps: int) -> None:
-    trainer = hf_trainer(folder, diloco, max_steps=-1, num_train_epochs=num_steps / 4)
+    # Without a decay, each start trains this much more.
+    length = {"max_steps": -1, "num_train_epochs": num_steps / 4}
+    trainer = hf_trainer(folder, diloco, lr_scheduler_type="constant", **length)
     rows = [{"input_ids": [i] * 8, "attention_mask": [1] * 8} for i in range(48)]
     trainer.train_dataset = datasets.Dataset.from_list(rows)
     trainer.model.register_forward_pre_hook(

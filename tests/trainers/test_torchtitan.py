@@ -139,7 +139,8 @@ def test_experts_join_through_the_launcher_and_a_complete_run_is_extended(fleet,
         assert run.wait(400) == 0
     with fleet.running("--resume", "--global-steps=16") as run:
         assert run.wait(400) == 0
-    assert (fleet.global_step(), fleet.restarts(), fleet.warnings()) == (16, {}, set())
+    assert (fleet.global_step(), fleet.restarts()) == (16, {})
+    assert fleet.warnings() == {"TRAINER_LENGTH"}, "the config has 10 steps, and the run had 8"
 
     fleet.call("diloco", "export", fleet.files.root, "--out", "export")
     exported = load_file(tmp_path / "export/model.safetensors")

@@ -61,7 +61,7 @@ def test_learners_train_on_disjoint_data_and_the_exported_adapter_gives_their_lo
         fleet.kill("learner-1")
         assert run.wait(600) == 0
     assert fleet.global_step() == GLOBAL_STEPS
-    assert (fleet.restarts(), fleet.warnings()) == ({"learner-1": 1}, set())
+    assert (fleet.restarts(), fleet.warnings()) == ({"learner-1": 1}, {"TRAINER_LENGTH"})
 
     first, second = (
         [tuple(x["ids"]) for x in read_lines(tmp_path / f"learner-{i}.jsonl")] for i in (0, 1)

@@ -1,0 +1,63 @@
+"""Gives a trainer its loader's epochs through the learner, which records the position."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+from learner_client.data.loaders import length_of
+from learner_client.integrations.count import Count
+from learner_client.step.batches import Batches
+
+
+class Feed:
+    """Stands in for a loader. Each iteration is one of the trainer's epochs.
+
+    Args:
+        loader: the loader.
+        batches: its batches, from ``resume_loader``.
+    """
+
+    def __init__(self, loader: Any, batches: Batches[Any]) -> None:  # noqa: ANN401 - any iterable
+        self.loader = loader
+        self.batches = batches
+        self._window = 0
+        """The batches of one iteration, if that may span two epochs of the data."""
+        self._num_done = 0
+        self._is_mid_epoch = False
+
+    def align(self, count: Count, *, num_done: int) -> None:
+        """Fits the epochs to a trainer's count. The first is shorter by ``num_done`` batches."""
+        self._is_mid_epoch = count.batch > 0 or (count.is_shifted and not count.epoch_batches)
+        # The trainer has planned with whole epochs, and would stop short of its limit.
+        if count.is_shifted and count.epoch_batches == length_of(self.loader):
+            self._window = count.epoch_batches
+            self._num_done = num_done
+
+    def on_trained(self, num_batches: int) -> None:
+        """Counts batches as trained. The trainers read ahead, to recognize an epoch's last."""
+        self.batches.num_ahead = max(self.batches.num_ahead - num_batches, 0)
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        self.batches.num_ahead = 0
+        for batch in self._next_epoch():
+            self.batches.num_ahead += 1
+            yield batch
+
+    def _next_epoch(self) -> Iterator[Any]:
+        if self._window:
+            num_left = self._window - self._num_done
+            self._num_done = 0
+            return itertools.islice(self.batches, num_left)
+        if self._is_mid_epoch:
+            self._is_mid_epoch = False
+            rest = self.batches.rest_of_epoch()
+            for first in rest:  # A trainer takes an empty epoch for the end of its data.
+                return itertools.chain([first], rest)
+        if self.batches.place.num_samples:
+            self.batches.end_epoch()
+        return self.batches.rest_of_epoch()

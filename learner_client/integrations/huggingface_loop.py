@@ -1,0 +1,123 @@
+"""Follows and moves the counters and the data of a Hugging Face ``Trainer`` while it trains."""
+
+# ruff: noqa: ANN401 - Accelerate's loaders pose as the class that they wrap
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from accelerate.data_loader import DataLoaderDispatcher
+
+from learner_client.data import loaders
+from learner_client.integrations.count import Count
+from learner_client.integrations.feed import Feed
+from learner_client.integrations.unchanged import wrapped
+
+
+class TrainerLoop:
+    """Stands between a Trainer and its loader, by way of `fetch`.
+
+    Attributes:
+        source: the script's loader, inside Accelerate's. None on a rank that is sent its batches.
+        num_parts: batches of that loader in each of the Trainer's.
+        feed: replaces its iteration, if it is set.
+        num_tokens: this rank's tokens in the current step; None if its batches do not show them.
+    """
+
+    def __init__(self, trainer: Any, loader: Any) -> None:
+        self._trainer = trainer
+        self._loader = loader
+        self.source = getattr(loader, "base_dataloader", loader)
+        self.num_parts = 1
+        if type(loader) is DataLoaderDispatcher:
+            self.source = None if trainer.args.process_index else self.source
+            if not (loader.split_batches or loader.submesh_tp):
+                self.num_parts = trainer.args.world_size
+        self.feed: Feed | None = None
+        self.num_tokens: int | torch.Tensor | None = None
+        self._theirs: object = None
+        self._batches: Iterator[Any] = iter(())
+        self._epoch = self._batch = 0
+        self._is_moved = self._is_complete = False
+
+    def count(self) -> Count:
+        """Returns the Trainer's plan and place before its first step."""
+        trainer = self._trainer
+        plan = Count(
+            limit=trainer.state.max_steps,
+            epoch_batches=loaders.length_of(self._loader),
+            step_batches=trainer.args.gradient_accumulation_steps,
+            totals={"tokens": int(trainer.state.num_input_tokens_seen)},
+        )
+        return plan.after(trainer.state.global_step)
+
+    def move_to(self, count: Count) -> None:
+        """Sets the Trainer's counters, including those by which it averages its logs."""
+        trainer, state = self._trainer, self._trainer.state
+        self._epoch, self._batch = count.epoch, count.batch
+        self._is_moved = count.step > 0
+        self._is_complete = count.is_complete
+        state.global_step = count.step
+        state.num_input_tokens_seen = count.totals.get("tokens", 0)
+        trainer._globalstep_last_logged = trainer._initial_global_step = count.step
+        trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
+        self._show_epoch(count)
+
+    def placed(self, count: Count) -> Count:
+        """Returns a count with the place at the end of the current step."""
+        self._show_epoch(count)
+        is_last = getattr(self._loader, "end_of_dataloader", self._batch == count.epoch_batches)
+        return replace(
+            count,
+            epoch=self._epoch + is_last,
+            batch=0 if is_last else self._batch,
+            totals={"tokens": int(self._trainer.state.num_input_tokens_seen)},
+        )
+
+    def _show_epoch(self, count: Count) -> None:
+        """Corrects the Trainer's epoch, which it computes from the variables of its own loops."""
+        if self._is_moved:
+            length = count.epoch_batches or count.limit * count.step_batches
+            self._trainer.state.epoch = self._epoch + min(self._batch / length, 1)
+
+    def fetch(self, get_batch_samples: Callable[..., Any], iterator: Any, *args: Any) -> Any:
+        """Wraps the Trainer's method that takes the batches of one step."""
+        if self._is_complete:
+            return [], None
+        if iterator is not self._theirs:
+            self._begin_epoch(iterator)
+        if self.feed is None or self.source is self._loader:
+            batches, num_items = get_batch_samples(self._batches, *args)
+        else:  # Accelerate calls this method by name, when it is first asked for a batch.
+            with wrapped(self.source, "__iter__", lambda _: self._batches):
+                batches, num_items = get_batch_samples(iterator, *args)
+        self._batch += len(batches)
+        if self.feed is not None:
+            self.feed.on_trained(len(batches) * self.num_parts)
+        counts = [x for x in map(self._tokens_in, batches) if x is not None]
+        self.num_tokens = sum(counts[1:], counts[0]) if counts else None
+        return batches, num_items
+
+    def _begin_epoch(self, iterator: Iterator[Any]) -> None:
+        if self._theirs is not None:
+            self._epoch += 1
+            self._batch = 0
+        self._theirs = iterator
+        self._batches = iterator if self.feed is None else iter(self.feed)
+        if self._is_moved and hasattr(self._loader, "set_epoch"):
+            self._loader.set_epoch(self._epoch)
+
+    def _tokens_in(self, batch: Any) -> int | torch.Tensor | None:
+        """Counts the tokens without padding. The Trainer's own count would wait for the device."""
+        name = getattr(self._trainer.model, "main_input_name", "input_ids")
+        if not isinstance(batch, Mapping) or name not in batch:
+            return None
+        if (mask := batch.get("attention_mask")) is not None:
+            return torch.sum(mask)
+        padding = getattr(self._trainer.processing_class, "pad_token_id", None)
+        if padding is not None:
+            return torch.sum(batch[name] != padding)
+        return int(batch[name].numel())

@@ -1,0 +1,190 @@
+"""Reads and moves the counters and the data of Lightning's fit loop, which has no public way."""
+
+# ruff: noqa: ANN401 - the loops are private, and come from either of Lightning's two packages
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from learner_client.data import loaders
+from learner_client.integrations.count import Count
+from learner_client.integrations.feed import Feed
+from learner_client.integrations.unchanged import wrapped
+
+
+class FitLoop:
+    """The fit loop of one trainer.
+
+    Attributes:
+        has_restored_loader: whether Lightning's checkpoint has given a loader its state.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._fit = trainer.fit_loop
+        self._epoch = trainer.fit_loop.epoch_loop
+        self._first_batch = 0
+        self.has_restored_loader = False
+
+    @contextlib.contextmanager
+    def controlled(self, on_loader: Callable[[], None]) -> Iterator[None]:
+        """Keeps a new loader from starting before its epoch, and calls ``on_loader`` for it."""
+
+        def setup_data(original: Callable[[], None]) -> None:
+            before = self._fit._combined_loader
+            with contextlib.ExitStack() as stack:
+                hold = wrapped(self._fit, "_load_combined_loader_states", self._hold, stack)
+                stack.enter_context(hold)
+                original()
+            if self._fit._combined_loader is not before:
+                self._fit._data_fetcher.iterator = None
+                on_loader()
+
+        with (
+            wrapped(self._fit, "setup_data", setup_data),
+            wrapped(self._epoch, "on_run_start", self._start_epoch),
+        ):
+            yield
+
+    def _hold(self, load_states: Callable[[], None], stack: contextlib.ExitStack) -> None:
+        self.has_restored_loader = bool(self._fit._combined_loader_states_to_load)
+        load_states()
+        combined = self._fit._combined_loader
+        stack.enter_context(loaders.swapped(combined, _flattened=[*map(_Held, combined.flattened)]))
+
+    def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        progress = self._epoch.batch_progress.current
+        progress.increment_by(self._first_batch)
+        self._first_batch = 0
+        start(fetcher)
+        if fetcher.iterator is None:
+            iter(fetcher)
+            fetcher.fetched += progress.ready
+
+    # -- data ------------------------------------------------------------------------------
+
+    @property
+    def loader(self) -> Any:
+        """The training data as one iterable; None if it keeps its position by itself."""
+        parts = self._fit._combined_loader.flattened
+        if self.has_restored_loader or any(map(loaders.follows_local_step, parts)):
+            return None
+        return parts[0] if parts[0] is self._trainer.train_dataloader else SeveralLoaders(self._fit)
+
+    def drop_loader(self) -> None:
+        """Makes Lightning ask the script for its loader again."""
+        self._fit._combined_loader = None
+
+    def reload(self) -> None:
+        """Replaces the loader by that of the current epoch, or of the last one that reloads."""
+        epoch = self._trainer.current_epoch
+        self._move_to_epoch(epoch - epoch % self._trainer.reload_dataloaders_every_n_epochs)
+        self.drop_loader()
+        self._fit.setup_data()
+        self._move_to_epoch(epoch)
+
+    def read_from(self, feed: Feed) -> None:
+        """Makes the loop fetch from a feed. Others still see the loader, as for a validation."""
+        combined = type(self._fit._combined_loader)(feed)
+        combined.limits = self._trainer.num_training_batches
+        self._fit._data_fetcher.setup(iter(combined))  # It has no length before it is iterated.
+        self._fit._data_fetcher.iterator = None
+
+    def set_sampler_epoch(self, epoch: int) -> None:
+        """Does what Lightning does before an epoch. It leaves the data set's to the script."""
+        for loader in self._fit._combined_loader.flattened:
+            for owner in (loader, getattr(loader, "batch_sampler", None)):
+                if set_epoch := getattr(getattr(owner, "sampler", None), "set_epoch", None):
+                    set_epoch(epoch)
+
+    # -- counters --------------------------------------------------------------------------
+
+    def count(self) -> Count:
+        """Returns the loop's plan and place before its first batch."""
+        trainer = self._trainer
+        limit, length = trainer.estimated_stepping_batches, trainer.num_training_batches
+        return Count(
+            # Lightning counts the steps of each optimizer.
+            step=trainer.global_step // max(len(trainer.optimizers), 1),
+            epoch=trainer.current_epoch,
+            limit=int(limit) if 0 < limit < math.inf else 0,
+            epoch_batches=int(length) if length < math.inf else 0,
+            step_batches=trainer.accumulate_grad_batches,
+        )
+
+    def placed(self, count: Count) -> Count:
+        """Returns a count with the loop's place at the end of the current batch."""
+        progress = self._epoch.batch_progress
+        is_last = self._epoch._num_ready_batches_reached()
+        totals = {
+            "further_optimizer_steps": self._trainer.global_step - count.step - 1,
+            "batches": progress.total.ready,
+        }
+        dataset = getattr(self._trainer.train_dataloader, "dataset", None)
+        if hasattr(dataset, "set_epoch") and (epoch := loaders.epoch_of(dataset)):
+            totals["dataset_epoch"] = epoch
+        return replace(
+            count,
+            epoch=self._trainer.current_epoch + is_last,
+            batch=0 if is_last else progress.current.ready,
+            totals=totals,
+        )
+
+    def restore_dataset_epoch(self, count: Count) -> None:
+        """Gives the data set the epoch that the script had set, on which its order may depend."""
+        if epoch := count.totals.get("dataset_epoch"):
+            loaders.set_epoch(getattr(self._trainer.train_dataloader, "dataset", None), epoch)
+
+    def _move_to_epoch(self, epoch: int) -> None:
+        """Sets ``current_epoch``."""
+        self._fit.epoch_progress.reset()
+        self._fit.epoch_progress.increment_by(epoch)
+
+    def move_to(self, count: Count) -> None:
+        """Sets all counters, in place of those that a checkpoint may have given."""
+        self._fit._restarting = self._epoch.restarting = False
+        for loop in (self._fit, self._epoch, self._epoch.val_loop):
+            loop.reset_restart_stage()
+        self._move_to_epoch(count.epoch)
+        self._first_batch = count.batch
+        self._epoch._batches_that_stepped = count.step
+        steps = self._epoch.manual_optimization.optim_step_progress
+        if self._trainer.lightning_module.automatic_optimization:
+            steps = self._epoch.automatic_optimization.optim_progress.optimizer.step
+        steps.reset()
+        steps.total.increment_by(count.step + count.totals.get("further_optimizer_steps", 0))
+        batches = self._epoch.batch_progress
+        batches.reset()
+        batches.total.increment_by(count.totals.get("batches", count.step * count.step_batches))
+        for callback in self._trainer.checkpoint_callbacks:  # They would save this step again.
+            callback._last_global_step_saved = self._trainer.global_step
+
+
+class _Held:
+    """Has a loader's length, but no batches."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(())
+
+
+class SeveralLoaders:
+    """The batches of several loaders, as Lightning combines them."""
+
+    def __init__(self, fit_loop: Any) -> None:
+        self._combined = fit_loop._combined_loader
+
+    def __len__(self) -> int:
+        return len(self._combined)
+
+    def __iter__(self) -> Iterator[Any]:
+        return (batch for batch, *_ in self._combined)

@@ -1,0 +1,243 @@
+"""An interrupted trainer takes the steps of one without a fleet: same numbers, rates and data."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import datasets
+import lightning.pytorch as pl
+import pytest
+import torch
+import transformers
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+from benchmarks.harness.polling import wait_for
+from learner_client.integrations import huggingface, lightning
+from tests.extras.trainers import QUIET, local
+from tests.support.fleet.harness import Fleet
+from tests.support.tiers import for_release
+
+pytestmark = [
+    QUIET,
+    pytest.mark.filterwarnings("ignore:Checkpoint directory", "ignore:.*fork:DeprecationWarning"),
+]
+
+
+class Killed(Exception):  # noqa: N818
+    """Like a kill, an error leaves no last checkpoint."""
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A script of 15 steps. An epoch has 5, of which the last has one batch instead of two."""
+
+    library: str
+    data: str = "shuffled"
+    resumes: bool = False
+    workers: int = 0
+    interval: str = "step"
+
+    def __str__(self):
+        return "-".join(map(str, vars(self).values()))
+
+    @property
+    def integration(self):
+        return huggingface if self.library == "hf" else lightning
+
+    def rows(self, first=0):
+        rows = datasets.Dataset.from_dict({"input_ids": [[first + i] for i in range(18)]})
+        if self.data == "stream":
+            rows = rows.to_iterable_dataset(3).shuffle(seed=1, buffer_size=4)
+        return rows.with_format("torch")
+
+    def train(self, folder, callbacks, see, model=None):
+        torch.manual_seed(0)
+        train = hugging_face_script if self.library == "hf" else lightning_script
+        train(self, folder, callbacks, see, model or Model())
+
+
+class Model(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Embedding(99, 4), torch.nn.Linear(4, 4))
+
+    def forward(self, input_ids):
+        self.on_batch(input_ids.flatten().tolist())
+        return {"loss": self.layers(input_ids).square().mean()}
+
+
+def hugging_face_script(recipe, folder, callbacks, see, model):
+    args = transformers.TrainingArguments(
+        folder,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        dataloader_num_workers=recipe.workers,
+        max_steps=15 if recipe.data == "stream" else -1,
+        warmup_steps=2,
+        save_steps=4,
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    trainer = transformers.Trainer(model, args, train_dataset=recipe.rows(), callbacks=callbacks)
+    model.on_batch = lambda samples: see(
+        trainer.state.global_step,
+        None if recipe.data == "stream" else round(trainer.state.epoch, 3),
+        trainer.optimizer,
+        samples,
+    )
+    trainer.train(resume_from_checkpoint=recipe.resumes and any(folder.glob("checkpoint-*")))
+
+
+def lightning_script(recipe, folder, callbacks, see, model):
+    class Module(pl.LightningModule):
+        def training_step(self, batch, batch_idx):
+            place = self.global_step, (self.current_epoch, batch_idx)
+            model.on_batch = lambda samples: see(*place, self.trainer.optimizers[0], samples)
+            parts = batch if recipe.data == "two" else [batch]
+            return model(torch.cat([x["input_ids"] for x in parts]))["loss"]
+
+        def train_dataloader(self):
+            rows = recipe.rows(20 * self.current_epoch if recipe.data == "reloaded" else 0)
+            if recipe.data == "limited":
+                rows = datasets.concatenate_datasets([rows, recipe.rows(20)])
+            is_shuffled = recipe.data != "stream"
+            loader = DataLoader(rows, 2, shuffle=is_shuffled, num_workers=recipe.workers)
+            return (
+                [loader, DataLoader(recipe.rows(50).take(8), 2)] if recipe.data == "two" else loader
+            )
+
+        def on_train_epoch_start(self):
+            if self.current_epoch:  # A lost disk takes the generators with it.
+                torch.manual_seed(self.current_epoch)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters())
+            decay = lr_scheduler.PolynomialLR(optimizer, 15 if recipe.interval == "step" else 3)
+            return [optimizer], [{"scheduler": decay, "interval": recipe.interval}]
+
+    module = Module()
+    module.model = model
+    saving = pl.callbacks.ModelCheckpoint(folder, "{step:02}", every_n_train_steps=4, save_top_k=-1)
+    pl.Trainer(
+        accelerator="cpu",
+        callbacks=[*callbacks, saving],
+        accumulate_grad_batches=2,
+        limit_train_batches=9 if recipe.data == "limited" else None,
+        reload_dataloaders_every_n_epochs=int(recipe.data == "reloaded"),
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        **{"max_steps": 15} if recipe.data == "stream" else {"max_epochs": 3},
+    ).fit(module, ckpt_path=max(folder.glob("*.ckpt"), default=None) if recipe.resumes else None)
+
+
+def batches_of(recipe, folder, diloco=None, before_step=lambda step: None, model=None):
+    """Returns the step, the epoch, the rate and the samples of each batch of one process."""
+    rows = []
+
+    def see(step, epoch, optimizer, samples):
+        before_step(step)
+        rows.append((step, epoch, round(optimizer.param_groups[0]["lr"], 10), samples))
+
+    with contextlib.suppress(Killed), diloco or contextlib.nullcontext():
+        recipe.train(folder, [diloco] if diloco else [], see, model)
+    return rows
+
+
+HF, LIGHTNING = Recipe("hf"), Recipe("lightning")
+RECIPES = [
+    replace(HF, data="stream"),
+    replace(LIGHTNING, resumes=True),
+    *for_release(
+        HF,
+        replace(HF, resumes=True, workers=1),
+        replace(HF, data="stream", resumes=True),
+        replace(LIGHTNING, interval="epoch", workers=1),
+        replace(LIGHTNING, data="stream", resumes=True),
+        *(replace(LIGHTNING, data=x) for x in ("stream", "two", "reloaded", "limited")),
+    ),
+]
+
+
+@pytest.mark.parametrize("recipe", RECIPES, ids=str)
+def test_kills_and_lost_disks_change_no_step(recipe, serve, tmp_path, caplog):
+    """The kills fall within an epoch, at its end, after a checkpoint and after the last step."""
+    run, rows = serve(), []
+    for kill_at in (3, 5, 8, 11, None, None):
+        if kill_at in (8, None):
+            shutil.rmtree(tmp_path / "disk", ignore_errors=True)
+
+        def before_step(step, kill_at=kill_at):
+            if step == kill_at:
+                wait_for(lambda: run.row().local_step == step)
+                raise Killed
+
+        options = {"address": run.address, "learner_id": "a", "checkpoints": tmp_path / "disk"}
+        diloco = recipe.integration.DilocoCallback(**options)
+        rows += batches_of(recipe, tmp_path / "fleet", diloco, before_step)
+        run.left()
+    assert rows == batches_of(recipe, tmp_path / "plain")
+    saved = [{x.name for x in (tmp_path / name).iterdir()} for name in ("fleet", "plain")]
+    assert saved[0] == saved[1]
+    # The shorter of two loaders begins again within an epoch, and could be shuffled anew.
+    assert ("DATA_" in caplog.text) == (recipe.data == "two")
+    assert "TRAINER_LENGTH" not in caplog.text
+
+
+def test_a_script_of_two_stages_restarts_in_the_second(tmp_path):
+    def script(stop_at):
+        def stop(step):
+            if step == stop_at:
+                raise KeyboardInterrupt  # It leaves a last checkpoint.
+
+        model = Model()
+        first, second = (local(huggingface, 0, checkpoints=tmp_path / "disk") for _ in range(2))
+        rows = batches_of(HF, tmp_path, first, model=model)
+        return rows, batches_of(HF, tmp_path, second, stop, model)
+
+    with pytest.raises(KeyboardInterrupt):
+        script(7)
+    first, second = script(None)
+    assert first == []
+    assert [x[:3] for x in second] == [x[:3] for x in batches_of(HF, tmp_path) if x[0] >= 7]
+
+
+def test_a_run_that_cuts_the_trainer_short_warns_before_its_first_step(serve, tmp_path):
+    run = serve(total_global_steps=4)
+
+    def kill(_):
+        wait_for(
+            lambda: "of the trainer's 15 steps" in str(run.operator.status()).replace("\\", "")
+        )
+        raise Killed
+
+    diloco = huggingface.DilocoCallback(address=run.address, learner_id="a")
+    assert batches_of(HF, tmp_path, diloco, kill) == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("library", "data"), [("huggingface", "list"), ("huggingface", "stream"), ("lightning", "list")]
+)
+def test_a_killed_island_trains_its_scripts_own_length(library, data, tmp_path):
+    script = str(Path(__file__).with_name("killed_script.py")), library, data, str(tmp_path)
+    torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"
+    flags = "--learners=1", f"--integration={library}", "--sync-interval=4", "--pace=0.05"
+    with contextlib.closing(
+        Fleet(tmp_path, *flags, "--", *torchrun, *script, settings="")
+    ) as fleet:
+        assert fleet.wait() == 0, fleet.text()
+        assert "run complete" in fleet.text()
+        assert any(fleet.files.snapshots.glob("*/manifest.json")), fleet.text()
+    rows = [json.loads(x) for x in (tmp_path / "steps.jsonl").read_text().splitlines()]
+    assert (tmp_path / "killed").exists()
+    assert 2 * 30 <= len(rows) <= 2 * (30 + 4)
+    assert [rate for _, rate, _ in rows] == pytest.approx([0.01 * (1 - x[0] / 30) for x in rows])
+    trained = {(step, sample) for step, _, samples in rows for sample in samples}
+    assert sorted((step // 15, x) for step, x in trained) == [divmod(i, 60) for i in range(120)]
