@@ -606,6 +606,7 @@ class RelayPlace(_message.Message):
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of every shard; none if the leader holds the one range of each fragment."""
@@ -618,16 +619,21 @@ class RelayPlace(_message.Message):
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Addresses of all synchronizers, the leader first."""
 
+    @_builtins.property
+    def origin(self) -> _types_pb2.RunOrigin:
+        """Identity and history of the run. A relay drops its copies when these change."""
+
     def __init__(
         self,
         *,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         shards: _abc.Iterable[_builtins.int] | None = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        origin: _types_pb2.RunOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "shard_addresses", b"shard_addresses", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "origin", b"origin", "shard_addresses", b"shard_addresses", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1621,6 +1621,7 @@ class WatchRequest(_message.Message):
     FETCHES_RANGES_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
     FETCHES_PARTS_FIELD_NUMBER: _builtins.int
+    GUESSED_FIELD_NUMBER: _builtins.int
     READER_ID_FIELD_NUMBER: _builtins.int
     ENDS_CUT_FIELD_NUMBER: _builtins.int
     ASKS_FOR_SEED_FIELD_NUMBER: _builtins.int
@@ -1683,6 +1684,12 @@ class WatchRequest(_message.Message):
         is STALE_BASE if the shard has moved on to a later version. Set it with an empty fetch.
         """
 
+    @_builtins.property
+    def guessed(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
+        """Values that a joining learner has of fragments not held, with term 0 and their digest. Deltas
+        may build on them. A version with that digest is only announced, and needs no fetch.
+        """
+
     def __init__(
         self,
         *,
@@ -1704,13 +1711,14 @@ class WatchRequest(_message.Message):
         fetches_ranges: _builtins.bool = ...,
         range: Global___RangeRequest | None = ...,
         fetches_parts: _builtins.bool = ...,
+        guessed: _abc.Iterable[_types_pb2.FragmentVersion] | None = ...,
         reader_id: _builtins.int = ...,
         ends_cut: _builtins.bool = ...,
         asks_for_seed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "fetch", b"fetch", "incarnation", b"incarnation", "range", b"range"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_seed", b"asks_for_seed", "asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "ends_cut", b"ends_cut", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "reader_id", b"reader_id", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_for_seed", b"asks_for_seed", "asks_for_stripes", b"asks_for_stripes", "checks_xxh3", b"checks_xxh3", "clock", b"clock", "ends_cut", b"ends_cut", "fetch", b"fetch", "fetches", b"fetches", "fetches_parts", b"fetches_parts", "fetches_ranges", b"fetches_ranges", "guessed", b"guessed", "held", b"held", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "max_chunk_bytes", b"max_chunk_bytes", "num_stripes", b"num_stripes", "range", b"range", "reader_id", b"reader_id", "run_id", b"run_id", "stripe", b"stripe", "transfer_id", b"transfer_id", "wants_one_caught_up", b"wants_one_caught_up", "watcher_id", b"watcher_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,6 +90,16 @@ class Version:
     global_step: int
     digest: bytes
 
+    @classmethod
+    def guess(cls, digest: bytes) -> Version:
+        """Names values that may be a published copy by their digest alone. No leader has term 0."""
+        return cls(0, 0, digest)
+
+    @property
+    def is_guess(self) -> bool:
+        """Whether no leader has numbered it."""
+        return self.term == 0
+
     def may_equal(self, other: Version | None) -> bool:
         """Whether the versions are equal, or have equal numbers and digests of different kinds."""
         if other is None or (self.term, self.global_step) != (other.term, other.global_step):

@@ -49,7 +49,7 @@ class RangeCopy:
         """
         if plan := self._plan(held, result):
             return plan
-        async with self._fetching[held is None and self._whole is None]:
+        async with self._fetching[(held is None or held.is_guess) and self._whole is None]:
             for _ in range(2):  # The first attempt may show that the values here are damaged.
                 if plan := await self._await_plan(held, result):
                     break
@@ -77,8 +77,11 @@ class RangeCopy:
 
     def _ahead(self) -> list[Version]:
         """Returns the version of the values, and those to which the deltas here lead from it."""
-        versions = [] if self._whole is None else [self._whole.result]
-        while versions and (delta := self._after(versions[-1])):
+        return [] if self._whole is None else self._reached_from(self._whole.result)
+
+    def _reached_from(self, version: Version) -> list[Version]:
+        versions = [version]
+        while delta := self._after(versions[-1]):
             versions.append(delta.result)
         return versions
 
@@ -89,7 +92,7 @@ class RangeCopy:
             if held is None or behind <= self._num_retained * self._num_fragments:
                 return ahead[-1]
             self._whole = None
-        return held
+        return None if held is None else self._reached_from(held)[-1]
 
     def _keep(self, updates: list[Update]) -> None:
         for update in updates:

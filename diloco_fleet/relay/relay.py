@@ -71,7 +71,7 @@ class Relay:
         self.session: Session | None = None
         self.totals = shard_pb2.ShardInfo()
         self._copies: dict[tuple[int, int], RangeCopy] = {}  # by shard and fragment
-        self._cut: tuple[str, int] | None = None
+        self._copies_of: tuple[str, int, str, int] | None = None
         self._is_placed = False
         self._changes = ChangeLogger(logger)
 
@@ -132,8 +132,11 @@ class Relay:
         assert session.layout is not None, "described"
         assert session.place is not None, "assigned"
         shards, count = session.place.shards, len(session.place.shard_addresses)
-        if self._cut != (cut := (session.layout.fingerprint, count)):
-            self._cut, self._copies = cut, {}
+        origin = session.place.origin
+        copies_of = origin.run_uid, origin.restored_term, session.layout.fingerprint, count
+        if self._copies_of != copies_of:
+            self._copies_of = copies_of
+            self._copies = {}
         self._copies = {key: x for key, x in self._copies.items() if key[0] in shards}
         self._learn(session.place.addresses)
         self._is_placed = True

@@ -58,8 +58,11 @@ from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 _LOG: Final = logging.getLogger("learner_client")
 _STEP: Final = "step"
 
-Extent = Literal["all", "all but data", "optimizer"]
-"""How much of a checkpoint is restored, besides the model. Data includes the generators."""
+Extent = Literal["all", "all but data", "optimizer", "published"]
+"""How much of a checkpoint is restored, besides the model. Data includes the generators.
+
+``published`` only fills `Registry.saved_copies`, and leaves the model alone.
+"""
 
 
 class Registry:
@@ -359,6 +362,9 @@ class Registry:
 
     def _read(self, reader: ShardReader, extent: Extent) -> Callable[[], None]:
         """Reads and checks this rank's part, and returns the function that restores it."""
+        ranges = read_ranges(reader, self._rank, self._world_size)
+        if extent == "published":
+            return lambda: self.saved_copies.keep(ranges)
         saved = reader.shapes
         weights = self.objects.weights_among(saved)
         live = self._tensors(saved) | weights
@@ -382,7 +388,6 @@ class Registry:
         # objects, so its integers go to the object named "data".
         extra: Tensors = copied(own.extra) or flatten(f"{OBJECT_MARK}data", own.data)
         rng, num_ranks = copied(own.rng), reader.num_ranks
-        ranges = read_ranges(reader, self._rank, size)
 
         def finish() -> None:
             if extent != "optimizer":

@@ -123,7 +123,8 @@ class IslandRegistry(Registry):
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """See `Registry`."""
         self._on_all(self._load, str(path), extent, index=index_of(main), main=main)
-        self._calls.run("refresh")
+        if extent != "published":
+            self._calls.run("refresh")
 
     @property
     def max_lanes(self) -> int:

@@ -185,10 +185,29 @@ class StateManager:
                 finder.noting_failure(is_required=source is Source.GIVEN),
             ):
                 self._try(source, finder.read(source, paths.pop(source)))
+        is_scripts = self._best().source in (Source.DECLARED, Source.SCRIPT)
+        if is_scripts and run.origin and run.fingerprint and not (self.saved and self.saved.copies):
+            self._read_published(finder, run.origin)
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
-        """Returns a fragment's published copy from the restored file, if it has one. It blocks."""
-        return None if self._path is None else self._states.saved_copies.assemble(fragment)
+        """Returns a fragment's published copy from the file that `restore` read. It blocks."""
+        return self._states.saved_copies.assemble(fragment) if self.has_files else None
+
+    def _read_published(self, finder: Finder, origin: Origin) -> None:
+        """Takes only the published copies from the own checkpoint, for a script that lacks them."""
+        if (path := finder.own_path(origin.run_uid)) is None:
+            return
+        # Updates from before the script's state would overwrite its unmerged progress.
+        least_step = 0 if self.saved is None else _newest(self.saved.versions)
+        try:
+            with self._exchange.join_progress.tracking():
+                found = finder.read(Source.OWN, path)
+                if found is not None and _newest(found.saved.versions) >= least_step:
+                    self._states.restore(found.main, path, "published")
+        except Exception as error:  # The script's state does not depend on this file.
+            _LOG.warning(
+                "%s: the published weights must be downloaded: %s", self._learner_id, error
+            )
 
     def _try(self, source: Source, found: Found | None) -> None:
         if found is None:

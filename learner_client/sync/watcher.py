@@ -10,7 +10,7 @@ from typing import Final
 
 from decoupled_diloco.codecs import MAX_CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout import Fragment, Layout
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import held_to, incarnation_to, malformed, version_from
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -20,9 +20,10 @@ from learner_client.core.retry import Backoff
 from learner_client.model.handles import Published
 from learner_client.state.grants import Grant, Update
 from learner_client.sync.carrier import Fetched
+from learner_client.sync.guesses import Guesses
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.prefetch import Prefetcher, is_announcement, without_outdated
-from learner_client.sync.updates import FRAGMENT_BROKEN, UpdateStager
+from learner_client.sync.updates import FRAGMENT_BROKEN, StagedUpdate, UpdateStager
 
 _LOG = logging.getLogger("learner_client")
 
@@ -50,12 +51,16 @@ class Watcher:
         link: the learner's connection and shared state.
         held: published copies from a saved state. Training waits until the watch has confirmed or
             replaced them.
+        guesses: stand in for the other fragments during the join.
     """
 
-    def __init__(self, link: LearnerLink, held: Mapping[int, tuple[Version, Published]]) -> None:
+    def __init__(
+        self, link: LearnerLink, held: Mapping[int, tuple[Version, Published]], guesses: Guesses
+    ) -> None:
         self._link = link
         self._held: Held = dict(held)
-        self._is_current = not held
+        self._guesses = guesses
+        self._behind = set(held)  # fragments whose held copy may be older than the join
         self._num_tokens = 0
         self._backoff = Backoff()
 
@@ -69,18 +74,30 @@ class Watcher:
         held = self._held.get(fragment)
         return None if held is None else held[1]
 
+    async def seed_of(self, fragment: Fragment) -> Published:
+        """Returns the values to seed a run with. The model is read only before training starts."""
+        vector = self.vector(fragment.index)
+        if vector is None:
+            vector = self._link.exchange.bases.get(fragment.index)
+        return await self._guesses.make(fragment) if vector is None else vector
+
     async def run(self, grant: Grant) -> None:
         """Watches until the connection is lost.
 
         Raises:
             DilocoError: the stream failed, and restarting the watch would not help.
         """
+        exchange = self._link.exchange
+        assert exchange.layout is not None, "joined"
+        for fragment in exchange.layout.fragments:
+            if fragment.index not in self._held and not exchange.synced.done():
+                await self._guesses.make(fragment)
         while True:
             try:
                 try:
                     await self._stream(grant)
                 finally:
-                    self._link.exchange.on_watch_ended()
+                    exchange.on_watch_ended()
             except DilocoError as error:
                 self._recover_from(error)
                 await self._link.runtime.sleep(
@@ -93,6 +110,7 @@ class Watcher:
         fragment = error.details.get("fragment", "")
         if error.reason in FRAGMENT_BROKEN and fragment.isdecimal():
             self._held.pop(int(fragment), None)
+            self._guesses.drop(int(fragment))
             if error.reason is Reason.DIGEST_MISMATCH:
                 self._link.exchange.on_digest_mismatch()
                 _LOG.error("%s: %s", learner_id, error)
@@ -115,6 +133,7 @@ class Watcher:
             watcher_id=link.identity.learner_id,
             incarnation=incarnation_to(grant.incarnation),
             held=held_to(self.versions),
+            guessed=held_to({p: version for p, (version, _) in self._guesses.made.items()}),
             layout_fingerprint=layout.fingerprint,
             checks_xxh3=True,
             max_chunk_bytes=MAX_CHUNK_BYTES,
@@ -145,17 +164,12 @@ class Watcher:
                     else:
                         skipped.add(response.header.fragment)
                 elif kind == "chunk" and (staged := stager.chunk(response.chunk)) is not None:
-                    fragment = layout.fragments[staged.fragment]
-                    apply = partial(
-                        link.carrier.apply, fragment, staged, self._held.get(fragment.index)
-                    )
-                    await self._take(staged.fragment, staged.result, len(staged.payload), apply)
-                    del apply  # it holds the replaced copy of the fragment
+                    await self._take_staged(staged, layout, grant)
                 elif kind == "caught_up":
                     self._observe(response.caught_up.clock)
                     is_caught_up = True
                 if is_caught_up and not skipped:
-                    self._is_current = True
+                    self._behind.clear()
                     link.exchange.on_caught_up()
                 if not link.exchange.synced.done() or kind == "caught_up":
                     self._check_complete(layout.num_fragments)
@@ -167,6 +181,20 @@ class Watcher:
         if clock.is_final:
             self._link.exchange.on_last_step(clock.own_step)
 
+    def _base(self, fragment: int) -> tuple[Version, Published] | None:
+        """Returns the values on which a fragment's next update may build."""
+        return self._held.get(fragment) or self._guesses.made.get(fragment)
+
+    async def _take_staged(self, staged: StagedUpdate, layout: Layout, grant: Grant) -> None:
+        index = staged.fragment
+        apply = partial(
+            self._link.carrier.apply, layout.fragments[index], staged, self._base(index)
+        )
+        await self._take(index, staged.result, len(staged.payload), apply)
+        next_merge = staged.result.global_step + layout.num_fragments
+        if staged.base is not None and next_merge <= grant.global_step:
+            self._behind.add(index)
+
     async def _fetch_ranges(
         self, watch: pb.WatchRequest, layout: Layout, header: pb.UpdateHeader
     ) -> Fetched[Published] | None:
@@ -175,7 +203,9 @@ class Watcher:
         result = version_from(header.result)
         if fragment >= layout.num_fragments:
             raise malformed(f"an update of fragment {fragment} of {layout.num_fragments}")
-        held, _ = self._held.get(fragment, (None, None))
+        if (values := self._guesses.matching(fragment, result)) is not None:
+            return Fetched(0, lambda _result, _held: values)
+        held, _ = self._base(fragment) or (None, None)
         request = range_request(watch.watcher_id, fragment, 0, held, result)
         request.incarnation.CopyFrom(watch.incarnation)
         request.max_chunk_bytes = header.chunk_bytes
@@ -190,7 +220,8 @@ class Watcher:
             return False
         fragment = header.fragment
         result = version_from(header.result)
-        apply = partial(fetched.apply, result, self.vector(fragment))
+        _, base = self._base(fragment) or (None, None)
+        apply = partial(fetched.apply, result, base)
         await self._take(fragment, result, fetched.num_bytes, apply)
         return True
 
@@ -200,6 +231,8 @@ class Watcher:
         exchange = self._link.exchange
         vector = await self._link.runtime.offload(apply)
         self._held[fragment] = (result, vector)
+        self._guesses.drop(fragment)
+        self._behind.discard(fragment)
         exchange.count_bytes(down=num_bytes)
         exchange.offer(
             Update(fragment=fragment, version=result, vector=vector, num_tokens=self._num_tokens)
@@ -207,7 +240,7 @@ class Watcher:
         self._backoff.succeeded()
 
     def _check_complete(self, num_fragments: int) -> None:
-        if self._is_current and len(self._held) == num_fragments:
+        if not self._behind and len(self._held) == num_fragments:
             self._link.exchange.on_all_fragments_held()
 
     def _report_missing(self, num_fragments: int) -> None:

@@ -32,6 +32,7 @@ from learner_client.sync import join_wait
 from learner_client.sync.admission import Admission, fetch_facts
 from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import AnyCarrier, caller_of
+from learner_client.sync.guesses import Guesses
 from learner_client.sync.lease_client import Leaser
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
@@ -231,7 +232,8 @@ class Worker:
         fenced it. If the leader has changed, it switches to the new one first.
         """
         saved = self._states.saved
-        watcher = Watcher(link, {} if saved is None else saved.copies)
+        guesses = Guesses(link, self._states.saved_copy)
+        watcher = Watcher(link, {} if saved is None else saved.copies, guesses)
         pusher = Pusher(link, self._fail_session, self._notify)
         search = self._search
         admission = Admission(link, self._search, saved)
@@ -274,7 +276,7 @@ class Worker:
         await link.carrier.connect(link.routes, self._search.transport.address, caller)
         if grant.seed and self._seeded != grant.incarnation:
             await self._buffers.seed(link)
-            await self._seed(link, grant, watcher, pusher)
+            await self._seed(grant, watcher, pusher)
             self._seeded = grant.incarnation
         self._session_failure = asyncio.get_running_loop().create_future()
         streams = (
@@ -310,18 +312,11 @@ class Worker:
             if self._exchange.connection.state is not State.FINISHED:
                 raise
 
-    async def _seed(
-        self, link: LearnerLink, grant: Grant, watcher: Watcher, pusher: Pusher
-    ) -> None:
+    async def _seed(self, grant: Grant, watcher: Watcher, pusher: Pusher) -> None:
         layout = self._exchange.layout
         assert layout is not None, "joined"
         for fragment in layout.fragments:
-            # Prefer a published copy. The model is read only before training has started.
-            vector = watcher.vector(fragment.index)
-            if vector is None:
-                vector = self._exchange.bases.get(fragment.index)
-            if vector is None:
-                vector = link.carrier.read(fragment)
+            vector = await watcher.seed_of(fragment)
             if not await pusher.seed(fragment.index, vector, grant):
                 break
             self._exchange.join_progress.reach("seed", fragment.index)

@@ -161,6 +161,10 @@ class UpdateHistory:
         chain = _chain_from(history, held) if held is not None else []
         return chain if chain and saves_bytes(chain) else [history.full]
 
+    def num_missed(self, fragment: int, held: Version | None) -> int:
+        """Returns the number of retained updates that build on ``held``."""
+        return 0 if held is None else len(_chain_from(self._histories[fragment], held))
+
     def full(self, fragment: int) -> Update:
         """Returns the published version as a full fragment."""
         return self._histories[fragment].full

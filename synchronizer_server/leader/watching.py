@@ -165,7 +165,8 @@ class _Watcher:
         self._yielder = Yielder(engine.core.state, engine.deps.clock)
         self.support = WatcherSupport.of(request)
         self._announces = False
-        self._held = held_from(request.held, engine.updates.num_fragments)
+        self._guessed = held_from(request.guessed, engine.updates.num_fragments)
+        self._held = self._guessed | held_from(request.held, engine.updates.num_fragments)
         if learner_id is not None:
             engine.rounds.codecs.record_version(learner_id, is_current=self.support.is_current)
 
@@ -184,7 +185,8 @@ class _Watcher:
         engine = self._engine
         name = self._learner_id or ""
         held = self._resolved(fragment)
-        if held is None or not engine.core.state.lineage.retains(fragment, held):
+        lineage = engine.core.state.lineage
+        if held is None or not lineage.retains(fragment, lineage.own(fragment, held)):
             # Any slower, and the first whole fragment would be too old for updates by the last.
             await self._yielder.wait(engine.deps.settings.retained_updates - 1)
         if (announcement := self._announce(fragment)) is not None:
@@ -213,7 +215,7 @@ class _Watcher:
             site.count_direct(self._learner_id or "", self._engine.core.state.committed, num_bytes)
 
     def _announce(self, fragment: int) -> pb.UpdateHeader | None:
-        """Returns the header for a version, if the watcher fetches that in calls of its own."""
+        """Returns the header for a version, if the watcher has its values or fetches them."""
         engine = self._engine
         support = self.support
         route = engine.sites.route(self._learner_id) if support.fetches_ranges else None
@@ -221,17 +223,12 @@ class _Watcher:
         max_parts *= support.fetches_parts
         # The watcher may skip an announced version, so no later update can build on one unasked.
         self._announces |= bool(max_parts or (support.fetches_ranges and addresses))
-        if not self._announces:
-            return None
         version = engine.updates.version(fragment)
-        newest = engine.updates.newest_update(fragment)
-        if newest is not None and newest.base == self._held.get(fragment):
-            num_bytes = engine.fragments.update_bytes(newest)
-            codec = newest.codec
-        else:
-            num_bytes = 4 * engine.merger.num_elements(fragment)
-            codec = FULL_CODEC
-        self._count(num_bytes, codec, is_relayed=route is not None)
+        guess = self._guessed.pop(fragment, None)
+        if guess is None or guess.digest != version.digest:
+            if not self._announces:
+                return None
+            self._count(*self._expected_fetch(fragment), is_relayed=route is not None)
         self._held[fragment] = version
         return pb.UpdateHeader(
             fragment=fragment,
@@ -241,6 +238,18 @@ class _Watcher:
             chunk_bytes=self._chunk_bytes(),
             max_parts=max_parts,
         )
+
+    def _expected_fetch(self, fragment: int) -> tuple[int, str]:
+        """Returns the bytes and the codec of a fetch. Each update counts as much as the newest."""
+        engine = self._engine
+        whole_bytes = 4 * engine.merger.num_elements(fragment)
+        newest = engine.updates.newest_update(fragment)
+        num_missed = engine.updates.num_missed(fragment, self._held.get(fragment))
+        if newest is not None and num_missed:
+            num_bytes = num_missed * engine.fragments.update_bytes(newest)
+            if num_missed == 1 or num_bytes < whole_bytes:
+                return num_bytes, newest.codec
+        return whole_bytes, FULL_CODEC
 
     def _chunk_bytes(self) -> int:
         carried = self._engine.rounds.codecs.chunk_bytes(self._learner_id or "")

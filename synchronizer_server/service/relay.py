@@ -12,6 +12,7 @@ from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.rpc.channel import parse_address
 from decoupled_diloco.security.identity import check_site, relay_id
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.v1.types_pb2 import RunOrigin
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.rpc.convert import check_id
@@ -22,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 async def relay(
-    engine: Engine, requests: AsyncIterator[pb.RelayRequest]
+    engine: Engine, origin: RunOrigin, requests: AsyncIterator[pb.RelayRequest]
 ) -> AsyncIterator[pb.RelayResponse]:
     """Commands a relay until it falls silent, is replaced, or the term ends.
 
@@ -48,7 +49,7 @@ async def relay(
         reading.add_done_callback(lambda _: link.close("the relay is gone"))
         beat_s = settings.heartbeat_interval_s / BEATS_PER_TIMEOUT
         try:
-            engine.sites.brief(site, engine.layout)
+            engine.sites.brief(site, engine.layout, origin)
             briefed_at = engine.deps.clock()
             async with aclosing(link.requests(beat_s)) as commands:
                 async for command in commands:
@@ -56,7 +57,7 @@ async def relay(
                         raise engine.close_error
                     if engine.deps.clock() >= briefed_at + beat_s:
                         briefed_at = engine.deps.clock()
-                        engine.sites.brief(site, engine.layout)
+                        engine.sites.brief(site, engine.layout, origin)
                     yield pb.RelayResponse(command=command)
             if reading.done():
                 raise reading.result()

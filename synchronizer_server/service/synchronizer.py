@@ -89,7 +89,8 @@ class SynchronizerService(rpc.SynchronizerServiceServicer):
         self, request_iterator: AsyncIterator[pb.RelayRequest], context: Context
     ) -> AsyncIterator[pb.RelayResponse]:
         """Commands one relay."""
-        async for message in answers(context, relay(self._engine, request_iterator)):
+        commands = relay(self._engine, self._joins.origin, request_iterator)
+        async for message in answers(context, commands):
             yield message
 
     async def _lease_data(self, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:

@@ -9,6 +9,7 @@ import signal
 from pathlib import Path
 
 import pytest
+import torch
 
 from benchmarks.harness.polling import until
 from learner_client import OptimizerState
@@ -47,16 +48,21 @@ def alone(**changes):
     return settings_for(num_learners=1, quorum=1, strategy="sub-tensor", **changes)
 
 
+async def rounds_of_one_process(replica, learner, model, count):
+    await until(lambda: replica.engine.streams)
+    first = learner.global_step
+    for number in range(1, count + 1):
+        cases.train(model)
+        learner.step(num_tokens=8)
+        await until(lambda n=number: learner.wait_synced(0, global_step=first + n))
+        await until(lambda n=number: learner.status.pushes.get("ACCEPTED") == n)
+    return [[x.digest.hex() for _, x in sorted(learner.status.versions.items())]] * 4
+
+
 async def digests_of_one_process(path, settings, dtype="float32"):
     model = cases.plain_model(dtype)
     async with running(path, 0, settings) as replica, replica.learner(model, "one") as learner:
-        await until(lambda: replica.engine.streams)
-        for number in range(1, NUM_ROUNDS + 1):
-            cases.train(model)
-            learner.step(num_tokens=8)
-            await until(lambda n=number: learner.wait_synced(0, global_step=n))
-            await until(lambda n=number: learner.status.pushes.get("ACCEPTED") == n)
-        return [[x.digest.hex() for _, x in sorted(learner.status.versions.items())]] * 4
+        return await rounds_of_one_process(replica, learner, model, NUM_ROUNDS)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +87,7 @@ async def test_every_parallelism_publishes_the_bits_of_one_process(
     async with running(tmp_path / "island", num_shards, settings) as replica:
         found = await job(cases.enter, kind, replica.address, {}, dtype)
         assert found == [[place, max(places) + 1] for place in places]
+        assert await job(cases.downloaded) == [0] * 4, "it has seeded the weights"
         assert await job(cases.rounds, NUM_ROUNDS) == expected
         pushed, held = await job(cases.traffic, "pushed"), await job(cases.held_elements)
         await job(cases.leave)
@@ -340,6 +347,42 @@ async def test_a_recovery_whose_lanes_fail_goes_through_rank_0(jobs, tmp_path):
         assert await taker(cases.has_first_moments) == [True] * 4
         for job in (donor, taker):
             await job(cases.leave)
+
+
+@pytest.mark.parametrize(
+    ("saving", "loading", "num_shards"),
+    [("tensor", "experts", 2), pytest.param("ddp", "ddp", 0, marks=release)],
+)
+async def test_an_island_downloads_only_the_updates_since_its_checkpoint(
+    jobs, tmp_path, saving, loading, num_shards
+):
+    job, model = jobs(), cases.plain_model()
+    int4 = {"codec_up": "int4", "codec_down": "int4"}
+    settings = settings_for(quorum=1, strategy="sub-tensor", startup_wait_s=0.0, **int4)
+    saved = {"checkpoints": str(tmp_path / "saved")}
+    async with running(tmp_path / "store", num_shards, settings) as replica:
+        await job(cases.enter, saving, replica.address, saved | {"has_moments": True})
+        await job(cases.rounds, settings.num_fragments)
+        await job(cases.leave)
+        async with replica.learner(model, "one") as peer:
+            expected = await rounds_of_one_process(replica, peer, model, 2 * settings.num_fragments)
+        await job(cases.enter, loading, replica.address, saved)
+        assert await job(cases.rounds, 0) == expected
+        assert await job(cases.has_first_moments) == [True] * 4
+        assert 1.0 < (await job(cases.downloaded))[0] / NUM_PARAMETERS < 1.04
+        await job(cases.rounds, 1)
+        await job(cases.leave)
+
+        # The published copies also pass from the ranks' files to one process, and back.
+        state = OptimizerState(model, torch.optim.SGD(model.parameters(), momentum=0.5))
+        async with replica.learner(model, "island", inner_state=state, **saved) as single:
+            assert single.status.bytes_down == 0
+            expected = await rounds_of_one_process(replica, single, model, 1)
+        await job(cases.enter, saving, replica.address, saved | {"is_restored": True})
+        assert await job(cases.moments) == [None] * 4, "the script's optimizer is left alone"
+        assert await job(cases.rounds, 0) == expected
+        assert await job(cases.downloaded) == [0] * 4
+        await job(cases.leave)
 
 
 async def test_a_pipeline_recovers_from_one_process(jobs, tmp_path):

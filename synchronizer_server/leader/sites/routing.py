@@ -18,6 +18,7 @@ from typing import Final
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.security.identity import relay_id
 from decoupled_diloco.v1 import shard_pb2
+from decoupled_diloco.v1.types_pb2 import RunOrigin
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.fragments.commits import layout_description
@@ -191,7 +192,7 @@ class Sites:
         for key in [key for key, batch in self._batches.items() if link in batch.carriers]:
             self.release(key)
 
-    def brief(self, site: Site, layout: Layout | None) -> None:
+    def brief(self, site: Site, layout: Layout | None, origin: RunOrigin) -> None:
         """Divides the ranges among a site's relays, and tells each what it does not know yet."""
         fragments = self._fragments
         if layout is None or not (site.relays and fragments.is_serving and fragments.serves_relays):
@@ -210,6 +211,7 @@ class Sites:
                     shard_addresses=fragments.addresses,
                     shards=[i for i, x in enumerate(site.carriers) if x is link],
                     addresses=self._deps.addresses,
+                    origin=RunOrigin(run_uid=origin.run_uid, restored_term=origin.restored_term),
                 )
             )
 

@@ -75,8 +75,35 @@ async def test_the_link_carries_one_learners_bytes_also_for_a_join(tmp_path, num
         site, totals = fleet.site, fleet.replica.engine.totals
         await until(lambda: site.bytes_down >= totals.bytes_down["east-0"])
         assert site.bytes_up == totals.bytes_up["east-0"] > 0
-        assert site.bytes_down == totals.bytes_down["east-0"] > 4 * NUM_PARAMETERS
+        assert site.bytes_down == totals.bytes_down["east-0"]
+        assert 0.5 < site.bytes_down / NUM_PARAMETERS < 0.6
         assert len(fleet.digests()) == NUM_FRAGMENTS
+
+
+@pytest.mark.parametrize("num_shards", [1, pytest.param(2, marks=pytest.mark.release)])
+async def test_a_relay_keeps_nothing_of_an_earlier_run(tmp_path, num_shards):
+    run = site_settings(codec_up="int4", codec_down="int4", retained_updates=1)
+    async with site_fleet(tmp_path / "pilot", run, num_shards=num_shards) as fleet:
+        await fleet.rounds(2 * NUM_FRAGMENTS)
+        fleet.models.clear()
+        while fleet.learners:
+            await fleet.learners.pop().aclose()
+        hub = fleet.replica
+        await hub.stop_synchronizer()
+        hub.path = tmp_path / "real"
+        for number in list(hub.shards):
+            await hub.stop_shard(number)
+            hub.start_shard(number)
+        hub.start_synchronizer()
+        await hub.serves()
+        for name in ("east-0", "east-1", "east-2"):
+            await fleet.join(name)
+        await fleet.relayed()
+        await fleet.rounds(NUM_FRAGMENTS)
+        (link,) = fleet.site.relays.values()
+        report = link.info
+        await until(lambda: link.info is not report and link.num_fetched > 0.5 * NUM_PARAMETERS)
+        assert fleet.site.bytes_down < 0.6 * NUM_PARAMETERS
 
 
 async def test_a_relay_that_comes_late_fetches_only_updates(tmp_path):

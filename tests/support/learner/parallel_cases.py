@@ -141,7 +141,11 @@ def enter(kind: str, address: str, options: dict, dtype: str = "float32") -> lis
     arguments["inner_state"] = OptimizerState(now.model, now.optimizer, placement=now.placement)
     patches.enter_context(mock.patch("learner_client.island.state_transfer.WINDOW_BYTES", 999_999))
     options = {"learner_id": "island", "address": address, **arguments, **options}
-    now.island = Island(now.model, **options).__enter__()
+    is_restored = options.pop("is_restored", False)
+    now.island = Island(now.model, **options)
+    if is_restored:
+        now.island.assume_restored()
+    now.island.__enter__()
     return now.island.data_parallel
 
 
@@ -162,6 +166,10 @@ def leave() -> None:
 
 def traffic(name: str) -> int:
     return now.bytes[name]
+
+
+def downloaded() -> int:
+    return now.island.status.bytes_down
 
 
 def checksum() -> list[str]:
