@@ -18,7 +18,9 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
+from examples.common import synchronizer
 from learner_client.integrations import huggingface, lightning
+from synchronizer_server.node.branch import branch_stores
 from tests.extras.trainers import QUIET, local
 from tests.support.fleet.harness import Fleet
 from tests.support.tiers import for_release
@@ -188,6 +190,34 @@ def test_kills_and_lost_disks_change_no_step(recipe, serve, tmp_path, caplog):
     # The shorter of two loaders begins again within an epoch, and could be shuffled anew.
     assert ("DATA_" in caplog.text) == (recipe.data == "two")
     assert "TRAINER_LENGTH" not in caplog.text
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("recipe", [HF, LIGHTNING], ids=str)
+def test_a_branch_under_another_id_goes_on_or_has_its_own_schedule(recipe, serve, tmp_path):
+    run, whole = serve(), batches_of(recipe, tmp_path / "plain")
+
+    def kill(step):
+        wait_for(lambda: run.row().local_step == step)
+        if step == 8:
+            wait_for(lambda: run.operator.status().global_step)
+            raise Killed
+
+    diloco = recipe.integration.DilocoCallback(address=run.address, learner_id="a")
+    rows = {"first": batches_of(recipe, tmp_path / "first", diloco, kill)}
+    run.left()
+    name = run.operator.take_snapshot(timeout_s=60, show=print)
+    wait_for(lambda: run.operator.status().snapshot.complete == name)
+    for choice in ("auto", "own"):
+        store = tmp_path / choice
+        branch_stores([store], choice, None, source=tmp_path / "store/snapshots", choice=name)
+        settings = {"run_id": choice, "total_global_steps": 0, "branch_schedule": choice}
+        with synchronizer(store, **settings) as address:
+            diloco = recipe.integration.DilocoCallback(address=address, learner_id="b")
+            rows[choice] = batches_of(recipe, tmp_path / f"{choice}-output", diloco)
+    assert rows["first"] + rows["auto"] == whole
+    assert [x[:3] for x in rows["own"]] == [x[:3] for x in whole]
+    assert rows["own"][0][3] == rows["auto"][0][3], "the data goes on in both"
 
 
 def test_a_script_of_two_stages_restarts_in_the_second(tmp_path):
