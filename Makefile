@@ -162,7 +162,7 @@ test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-engines/bin/python $(PYTEST) -n 0 \
-		tests/trainers/test_deepspeed.py tests/trainers/test_megatron.py $(ARGS)
+		$(addprefix tests/trainers/test_,deepspeed.py megatron.py engines_on_device.py) $(ARGS)
 
 # The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it
 # names the Python that .venv is made from, which has none of the packages.

@@ -5,8 +5,11 @@ from __future__ import annotations
 import itertools
 import json
 import random
+import runpy
 import signal
+import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tokenizers
@@ -14,6 +17,8 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed import checkpoint as dcp
 
+from learner_client.integrations.callback import LearnerCallback
+from tests.gpu.trainer_check import train_and_extend
 from tests.support.fleet.view import read_lines
 from tests.trainers.launched import EXAMPLES, Launched
 
@@ -151,3 +156,27 @@ def test_experts_join_through_the_launcher_and_a_complete_run_is_extended(fleet,
         assert_last_checkpoint_is(exported, tmp_path / f"outputs/learner-{index}")
         documents = documents_in(read_lines(tmp_path / f"record/learner-{index}.0.jsonl"))
         assert len(set(documents)) == len(documents) >= 16
+
+
+def train_on_device(flags: str) -> dict:
+    sys.argv[1:] = [MODULE, "--module", "small_configs", "--checkpoint.enable", *flags.split()]
+    sys.argv += ["--training.mixed_precision_param", "bfloat16"]
+    spy = {"autospec": True, "side_effect": LearnerCallback.end_step}
+    with mock.patch.object(LearnerCallback, "end_step", **spy) as end_step:
+        runpy.run_path(str(ON_CPU), run_name="__main__")
+    assert torch.cuda.max_memory_allocated()
+    return {"losses": [float(call.args[2]) for call in end_step.call_args_list]}
+
+
+@pytest.mark.usefixtures("fleet")
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--config tiny_experts --parallelism.expert_parallel_degree 2",
+        "--config tiny_llama --checkpoint.async_mode async",
+    ],
+    ids=["experts", "fsdp2"],
+)
+def test_an_island_on_the_stand_in_resumes_and_saves_the_export(on_standin, flags, tmp_path):
+    _, exported = train_and_extend(on_standin, train_on_device, flags, ranks=2)
+    assert_last_checkpoint_is(exported, tmp_path / "outputs/a")

@@ -2,6 +2,7 @@
 
     python titan_on_cpu.py MODULE_OR_SCRIPT --module small_configs --config tiny_llama ...
 
+On the stand-in device, only the adaptations to gloo, torch 2.13 and the lack of Triton apply.
 With the variable RECORD, each rank appends the batches that it trains on to a file in that folder.
 """
 
@@ -27,18 +28,19 @@ def nothing(*_):
     pass
 
 
-utils.device_type = "cpu"
-utils.device_module = SimpleNamespace(
-    set_device=nothing,
-    synchronize=nothing,
-    empty_cache=nothing,
-    reset_peak_memory_stats=nothing,
-    device_count=lambda: 1,
-    current_device=lambda: 0,
-    get_device_name=lambda *_: "cpu",
-    memory_stats=lambda *_: {},
-    get_device_properties=lambda *_: SimpleNamespace(total_memory=1 << 34),
-)
+if not torch.cuda.is_available():
+    utils.device_type = "cpu"
+    utils.device_module = SimpleNamespace(
+        set_device=nothing,
+        synchronize=nothing,
+        empty_cache=nothing,
+        reset_peak_memory_stats=nothing,
+        device_count=lambda: 1,
+        current_device=lambda: 0,
+        get_device_name=lambda *_: "cpu",
+        memory_stats=lambda *_: {},
+        get_device_properties=lambda *_: SimpleNamespace(total_memory=1 << 34),
+    )
 dist.set_timeout = dist.distributed_c10d._set_pg_timeout  # new in torch 2.14
 
 from torchtitan.models import llama3, qwen3  # noqa: E402
