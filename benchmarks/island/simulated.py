@@ -245,6 +245,8 @@ class Network:
         self._commands = [queue.SimpleQueue[bytes]() for _ in range(size)]
         self._sent = [("", b"")] * size
         self._combined: object = None
+        # One rank runs at a time, because competing for the GIL would add to its CPU time.
+        self._turn = threading.Lock()
         self._barrier = threading.Barrier(size, self._combine, _TIMEOUT_S)
 
     def run(self, work: Callable[[Ranks], Any]) -> list[Any]:
@@ -253,7 +255,8 @@ class Network:
 
         def on_rank(rank: int) -> object:
             try:
-                return work(_Ranks(rank, size, partial(self._carry, rank)))
+                with self._turn:
+                    return work(_Ranks(rank, size, partial(self._carry, rank)))
             except BaseException:  # The other threads must not wait for this one.
                 self._barrier.abort()
                 self._carry(0, "send", b"")
@@ -268,13 +271,20 @@ class Network:
             for each in self._commands[1:]:
                 each.put(data)
         elif kind == "receive":
-            result = self._commands[rank].get(timeout=_TIMEOUT_S)
+            result = self._wait(partial(self._commands[rank].get, timeout=_TIMEOUT_S))
         else:
             self._sent[rank] = kind, data
-            self._barrier.wait()
+            self._wait(self._barrier.wait)
             result = self._combined
         self.received[rank].append(result)
         return result
+
+    def _wait(self, wait: Callable[[], object]) -> object:
+        self._turn.release()
+        try:
+            return wait()
+        finally:
+            self._turn.acquire()
 
     def _combine(self) -> None:
         kinds, frames = zip(*self._sent, strict=True)
