@@ -38,6 +38,7 @@ def test_the_standby_knows_the_order_and_the_place(tmp_path):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     flags = ("--learners", "1", "--global-steps", "0", "--", sys.executable, str(script), str(log))
     with closing(Fleet(tmp_path, *flags, settings=SETTINGS, standby=True)) as fleet:
+        fleet.wait_for_rounds(1)
         fleet.wait_until(fleet.in_sync, "a standby in sync")
         fleet.wait_for_rounds(9)
         leader = fleet.wait_until(fleet.leader, "a leader")
