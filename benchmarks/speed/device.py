@@ -126,7 +126,6 @@ def main(steps: int, step_s: float) -> None:
     for kind, ranks in RANKS.items():
         with contextlib.ExitStack() as stack:
             fleet = DeviceFleet(stack)
-            # The quorum does not need a second learner, so each step makes all tau + 1 copies.
             hub = fleet.serve(num_learners=2, quorum=1, startup_wait_s=0, sync_interval=FRAGMENTS)
             each = [
                 costs(*x) for x in fleet.run(compare, kind, hub.address, steps, step_s, ranks=ranks)
