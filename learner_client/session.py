@@ -283,7 +283,7 @@ class Session:
         """Writes the published copies and buffers into the model."""
         if isinstance(worker := self._running(), LocalRun):
             worker.publish_all()
-        elif not self._catch_up(lambda _: not self._num_not_final(), timeout_s):
+        if not self._catch_up(lambda _: not self._num_not_final(), timeout_s):
             self.warn(
                 Reason.NO_PROGRESS,
                 f"adopt_published() returns without the final update of {self._num_not_final()} of "
@@ -301,7 +301,8 @@ class Session:
         # Updates may overtake each other, so the last round's alone proves nothing.
         steps = [version.global_step for version in self.exchange.core.versions.values()]
         last = self.view.progress.last_step
-        return min(last, len(steps)) - sum(step > max(last - len(steps), 0) for step in steps)
+        num_final = sum(step > max(last - len(steps), 0) for step in steps)
+        return max(min(last, len(steps)) - num_final, 0)
 
     def _catch_up(self, until: Callable[[bool], bool], timeout_s: float | None) -> bool:
         """Waits as `Boundary.catch_up`, and without a timeout while missed updates arrive."""

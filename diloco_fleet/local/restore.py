@@ -167,8 +167,6 @@ def list_snapshots(location: Path | Url) -> list[str]:
     lines = []
     for manifest in found:
         line = f"{manifest.name}  {', '.join(sorted(manifest.participants))}"
-        if manifest.is_final:
-            line += "the synchronizer's state alone"
         if manifest.left_out:
             out = ", ".join(f"{k} ({v})" for k, v in sorted(manifest.left_out.items()))
             line += f"  left out: {out}"

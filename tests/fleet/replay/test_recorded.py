@@ -239,7 +239,7 @@ def test_a_restart_from_a_learner_checkpoint_is_replayed(tmp_path, name, peers, 
             for _ in range(3):
                 bench.step("c")
             await bench.learners["c"].aclose()
-            await bench.run(12, "a" + peers)
+            await bench.run(40 if peers else 12, "a" + peers)  # A peer replaces only an old one.
             await start(bench, name, 6, checkpoints=tmp_path / "kept")
             await bench.run(8, ["a", name, *peers])
             await bench.run(3, "")
