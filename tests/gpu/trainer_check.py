@@ -26,8 +26,9 @@ def observe(script: str, arguments: list, variables: dict[str, str]) -> dict:
 
     def recorder(when: str):
         def record(optimizer, *_):
-            moments = (x["exp_avg_sq"] for x in optimizer.state.values() if x)
-            records[when].append([local(x).sum() for x in moments])
+            # torchtitan's container is an optimizer too, but has no state.
+            if moments := [x["exp_avg_sq"] for x in optimizer.state.values() if x]:
+                records[when].append([local(x).sum() for x in moments])
             torch.cuda._sleep(LAG_CYCLES)
 
         return record
