@@ -115,8 +115,10 @@ class TrainerLoop:
         name = getattr(self._trainer.model, "main_input_name", "input_ids")
         if not isinstance(batch, Mapping) or name not in batch:
             return None
-        if (mask := batch.get("attention_mask")) is not None:
-            return torch.sum(mask)
+        # With packing, a mask may number the documents, or have an entry for each pair of tokens.
+        mask = batch.get("attention_mask")
+        if isinstance(mask, torch.Tensor) and mask.ndim <= getattr(batch[name], "ndim", 2):
+            return torch.sum(mask != 0)
         padding = getattr(self._trainer.processing_class, "pad_token_id", None)
         if padding is not None:
             return torch.sum(batch[name] != padding)

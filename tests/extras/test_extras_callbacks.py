@@ -74,6 +74,27 @@ def test_hugging_face_counts_steps_without_padding_and_resumes(serve, tmp_path, 
     run.left()
 
 
+@pytest.mark.parametrize(
+    ("mask", "row_tokens"),
+    [
+        pytest.param(torch.tensor([1, 1, 2, 2, 2, 3, 3, 0]), 7, id="documents"),
+        pytest.param(torch.ones(1, 8, 8, dtype=torch.bool).tril(), 8, id="pairs"),
+        pytest.param(torch.full((1, 8, 8), torch.finfo().min).triu(1), 8, id="additive"),
+    ],
+)
+def test_hugging_face_counts_each_packed_token_once(mask, row_tokens, serve, tmp_path):
+    run = serve(num_learners=2, quorum=2)
+
+    def received(state):
+        wait_for(lambda: run.row().local_step == state.global_step)
+
+    with huggingface.DilocoCallback(address=run.address, learner_id="a") as diloco:
+        trainer = hf_trainer(tmp_path, diloco, received, max_steps=2, save_strategy="no")
+        trainer.train_dataset = [x | {"attention_mask": mask} for x in trainer.train_dataset]
+        trainer.train()
+    assert run.left().tokens_processed == 2 * 3 * 2 * row_tokens
+
+
 def test_hugging_face_saves_when_drained_and_a_latecomer_is_in_phase(serve, tmp_path):
     run = serve(num_learners=2, startup_wait_s=0.1)
     first = huggingface.DilocoCallback(address=run.address, learner_id="a")
