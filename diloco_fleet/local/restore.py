@@ -81,11 +81,10 @@ def branch_from(
     skip_data: str | None = None,
 ) -> str:
     """Begins a new run at a snapshot in ``source``, and returns a summary. See `resume_from`."""
-    from synchronizer_server.node.branch import branch_stores, tokens_at
-    from synchronizer_server.node.restore import choose, complete_snapshots
+    from synchronizer_server.node.branch import branch_stores, parent_snapshot, tokens_at
 
     run, fleet = resolved.run.value, resolved.fleet.value
-    name = choose(complete_snapshots(source), choice).name
+    name = parent_snapshot(source, choice).name
     if 0 < run.total_global_steps <= name.global_step:
         raise UsageError(
             Reason.CONFIG_CONFLICT,

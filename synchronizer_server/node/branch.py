@@ -79,7 +79,7 @@ def branch_stores(
     for path in paths:
         if StorePaths(path, 0).records():
             raise _in_use(f"{path} already holds a run", "an empty store")
-    manifest = choose(complete_snapshots(source), choice)
+    manifest = parent_snapshot(source, choice)
     folder = source / str(manifest.name)
     parent, run_uid, files = _relabelled(folder, manifest, run_id, salt or str(snapshots))
     own = snapshots or paths[0] / SNAPSHOTS
@@ -90,6 +90,18 @@ def branch_stores(
         _copy(folder, own / str(manifest.name), files)
     result = restore_stores(paths, run_id, snapshots, str(manifest.name), skip_data)
     return dataclasses.replace(result, parent=parent)
+
+
+def parent_snapshot(source: Location, choice: str) -> Manifest:
+    """Returns the snapshot in ``source`` at which a branch begins. Raises as `restore.choose`."""
+    if not (manifests := complete_snapshots(source)):
+        raise UsageError(
+            Reason.SNAPSHOT_NOT_FOUND,
+            f"there is no complete snapshot in {source}; check --branch-from, or take one of the "
+            "parent with `diloco snapshot`",
+            snapshot=choice,
+        )
+    return choose(manifests, choice)
 
 
 def with_own_data(

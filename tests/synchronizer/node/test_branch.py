@@ -9,7 +9,7 @@ import shutil
 import pytest
 from click.testing import CliRunner
 
-from decoupled_diloco.errors import UsageError
+from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.storage.run_identity import parent_of, uid_at
 from decoupled_diloco.storage.snapshots import first_term_of_new_line, line_of
 from decoupled_diloco.values.urls import Url
@@ -210,3 +210,9 @@ def test_a_forced_promotion_stays_in_its_line_and_a_copy_follows_all_lines():
     second = first_term_of_new_line([first, forced])
     assert (line_of(first), line_of(second)) == (1, 2)
     assert second > forced
+
+
+def test_a_mistyped_parent_is_named_with_the_remedy(tmp_path):
+    with pytest.raises(UsageError, match="mian; check --branch-from") as caught:
+        branch_stores([tmp_path / "store"], "b", None, source=tmp_path / "mian", choice="latest")
+    assert caught.value.reason is Reason.SNAPSHOT_NOT_FOUND
