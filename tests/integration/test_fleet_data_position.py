@@ -37,6 +37,7 @@ def test_the_standby_knows_the_order_and_the_place(tmp_path):
     log = tmp_path / "samples"
     (script := tmp_path / "train.py").write_text(SCRIPT)
     flags = ("--learners", "1", "--global-steps", "0", "--", sys.executable, str(script), str(log))
+    flags = ("--standby", *flags)  # The harness would append it to the command of the script.
     with closing(Fleet(tmp_path, *flags, settings=SETTINGS, standby=True)) as fleet:
         fleet.wait_for_rounds(1)
         fleet.wait_until(fleet.in_sync, "a standby in sync")
