@@ -165,10 +165,15 @@ def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
     vector, slabs = apply_changes([update.change(held)], None if held is None else held[1])
-    kind = DigestKind.of(update.result.digest)
+    return _verified(update.fragment, vector, slabs, update.result)
+
+
+def _verified(fragment: int, vector: Floats, slabs: bytes, result: Version) -> torch.Tensor:
+    """Checks a whole fragment. A version from a store of release 0.1.0 has a SHA-256 digest."""
+    kind = DigestKind.of(result.digest)
     is_xxh3 = kind is DigestKind.XXH3
     digest = digest_of_slabs([slabs]) if is_xxh3 else copy_digest(bytes_of(vector), kind)
-    check_digest(update.fragment, digest, update.result)
+    check_digest(fragment, digest, result)
     return torch.from_numpy(vector)
 
 
@@ -177,8 +182,7 @@ def apply_ranges(
 ) -> torch.Tensor:
     """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
     vector, slabs = apply_changes([change_of(x) for x in ranges], held)
-    check_digest(fragment, digest_of_slabs([slabs]), result)
-    return torch.from_numpy(vector)
+    return _verified(fragment, vector, slabs, result)
 
 
 def change_of(update: RangeUpdate) -> RangeChange:
