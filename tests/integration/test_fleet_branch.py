@@ -58,7 +58,8 @@ def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_pa
         with closing(Fleet(tmp_path / "branch", *flags, *larger, settings="")) as branch:
             assert branch.wait() == 0, branch.text()
             assert [x["global_step"] for x in branch.rounds()] == list(range(end - 11, end + 1))
-            assert not branch.synchronizer_lines("warning")
+            warned = {x["reason"] for x in branch.synchronizer_lines("warning")}
+            assert warned - {"DATA_NOT_RESUMED"} == {"DATA_REPLAYED"}, "the data is divided anew"
             assert any(branch.files.snapshots.glob(f"*.{end}/manifest.json")), "the final one"
         main.wait_for_rounds(2)
         assert contents(main.files.snapshots) == before

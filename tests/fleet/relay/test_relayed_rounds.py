@@ -224,7 +224,9 @@ async def test_a_damaged_copy_never_reaches_a_learner(tmp_path, monkeypatch, cap
     async with site_fleet(tmp_path, run) as fleet:
         monkeypatch.setattr(copies, "_applied", damaging)
         await fleet.rounds(1)
-        await fleet.join("east-2")
+        other = Model()
+        other.train_a_step(0)  # With the run's first weights, it would fetch no whole copy.
+        await fleet.join("east-2", other)
         assert len(fleet.digests()) == NUM_FRAGMENTS
         assert "is damaged" in caplog.text
         assert not any(x.status.num_digest_mismatches for x in fleet.learners)
