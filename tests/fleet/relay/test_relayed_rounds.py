@@ -221,12 +221,14 @@ async def test_a_damaged_copy_never_reaches_a_learner(tmp_path, monkeypatch, cap
         return applied(copies.Update.full(whole.fragment, whole.result, values), delta)
 
     run = site_settings(num_learners=4, startup_wait_s=0.0)
-    async with site_fleet(tmp_path, run) as fleet:
+    async with site_fleet(tmp_path, run, names=("hub", "east-0")) as fleet:
+        first, second = Model(), Model()
+        for model in first, second:
+            model.train_a_step(0)  # With the run's first weights, it would fetch no whole copy.
+        await fleet.join("east-1", first)
         monkeypatch.setattr(copies, "_applied", damaging)
         await fleet.rounds(1)
-        other = Model()
-        other.train_a_step(0)  # With the run's first weights, it would fetch no whole copy.
-        await fleet.join("east-2", other)
+        await fleet.join("east-2", second)
         assert len(fleet.digests()) == NUM_FRAGMENTS
         assert "is damaged" in caplog.text
         assert not any(x.status.num_digest_mismatches for x in fleet.learners)
