@@ -383,7 +383,7 @@ SHARD_MUTANTS = (
            "        return plan\n"
            "    if result not in results:\n",
            also=(("learner_client.sync.updates",
-                  "    check_digest(fragment, digest_of_slabs([slabs]), result)\n", ""),)),
+                  "    check_digest(fragment, digest, result)\n", ""),)),
     Mutant("a_range_never_goes_through_the_leader", "learner_client.sync.routes",
            "calls = direct or self._leader", "calls = direct or self._dial(part.address)"),
 )  # fmt: skip
