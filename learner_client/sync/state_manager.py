@@ -494,6 +494,11 @@ class StateManager:
             why = "set DILOCO_RECOVER=peer and DILOCO_CHECKPOINTS to keep it"
         elif failures:
             why = f"no peer gave its state, and {failures[0].message}"
+        elif (grant := self._exchange.grant) and grant.branch_point[0] == core.global_step:
+            why = (
+                "the branch's snapshot gave it no checkpoint, as at a final model, so objects in "
+                "stateful start anew too; to keep both, branch from a snapshot of the running fleet"
+            )
         elif folder is None:
             why = (
                 "no peer gave its state; set DILOCO_CHECKPOINTS to a folder that outlives restarts"

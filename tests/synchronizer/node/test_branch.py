@@ -102,6 +102,23 @@ async def test_a_branch_trains_to_its_end_beside_its_parent(tmp_path, caplog, is
     assert "RUN_MISMATCH" not in caplog.text
 
 
+@pytest.mark.asyncio
+async def test_a_branch_without_learner_checkpoints_says_what_starts_anew(tmp_path, caplog):
+    theirs, ours = tmp_path / "theirs", tmp_path / "ours"
+    async with (
+        running(tmp_path / "main", 1, settings(), snapshots=theirs) as main,
+        Script(main, tmp_path / "parent") as parent,
+    ):
+        await parent.rounds(6)
+        await snapshot_of(main, parent)
+    branch_stores([tmp_path / "branch"], "cool", ours, source=theirs, choice="latest")
+    async with (
+        running(tmp_path / "branch", 1, settings("cool"), snapshots=ours) as branch,
+        Script(branch, tmp_path, snapshots=ours),
+    ):
+        assert "objects in stateful start anew" in caplog.text
+
+
 def test_a_branch_has_the_outer_state_and_both_of_its_stores_agree(tmp_path):
     store_a_run(tmp_path / "store", "parent")
     arguments = f"restore --run-id cool --snapshots {tmp_path}/own --snapshot 1.2 --once "
