@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
@@ -28,12 +28,14 @@ __all__ = [
     "copy",
     "matmul",
     "outer_step",
+    "run_each",
     "run_hashed",
     "run_ranges",
     "this_platform",
     "use_threads",
 ]
 
+A = TypeVar("A")
 T = TypeVar("T")
 
 NUMPY_REMEDY: Final = (
@@ -59,10 +61,13 @@ def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
     """Calls ``work(start, stop)`` for ranges of slabs that cover a vector; returns the results."""
     # Threads share the slabs, and NumPy needs them to keep its temporaries small.
     step = SLAB if _pools or IMPLEMENTATION != "C" else max(num_elements, 1)
-    starts = range(0, num_elements, step)
-    stops = (min(start + step, num_elements) for start in starts)
-    run = _pools[0].map if _pools and len(starts) > 1 else map
-    return list(run(work, starts, stops))
+    return run_each(work, [(x, min(x + step, num_elements)) for x in range(0, num_elements, step)])
+
+
+def run_each(work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
+    """Calls ``work(*job)`` for each job on the kernels' threads, for which it must not wait."""
+    run = _pools[0].map if _pools and len(jobs) > 1 else map
+    return list(run(lambda job: work(*job), jobs))
 
 
 def run_hashed(output: Floats, work: Callable[[int, int, Digests], T]) -> tuple[list[T], bytes]:

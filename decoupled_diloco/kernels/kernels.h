@@ -85,9 +85,14 @@ typedef struct {
 /* Copies bytes past the caches. */
 void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes);
 
-/* Multiplies row-major matrices: [rows, inner] times [inner, columns]. */
-void matmul(const float *left, const float *right, float *product, int64_t rows, int64_t inner,
-            int64_t columns);
+/* A view of fp32 values. Its strides count elements. */
+typedef struct {
+    float *values;
+    int64_t rows, columns, row_stride, column_stride;
+} Matrix;
+
+/* Writes a product, whose column stride is 1. Returns false if there is no memory. */
+bool matmul(Matrix left, Matrix right, Matrix product, bool rounds);
 
 /* Both functions below work on the elements from `start` to `stop`. `start` is a multiple of TILE,
  * and so is `stop` unless it is the vector's length. No output may overlap an input, except

@@ -141,23 +141,43 @@ static PyObject *py_copy(PyObject *module, PyObject *arguments) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+/* Borrows an fp32 array of two dimensions, with any strides. */
+static bool borrow_matrix(Borrowed *borrowed, PyObject *object, int flags, Matrix *matrix) {
+    Py_buffer *view = &borrowed->views[borrowed->count];
+    if (PyObject_GetBuffer(object, view, flags | PyBUF_STRIDES) < 0) return false;
+    borrowed->count++;
+    if (view->ndim != 2 || view->itemsize != 4) return invalid("expected an fp32 matrix");
+    if (!view->len) return invalid("a matrix is empty");
+    const Py_ssize_t *shape = view->shape, *strides = view->strides;
+    if ((uintptr_t)view->buf % 4 || strides[0] % 4 || strides[1] % 4)
+        return invalid("a buffer is not aligned");
+    *matrix = (Matrix){view->buf, shape[0], shape[1], strides[0] / 4, strides[1] / 4};
+    return true;
+}
+
+static bool is_product(Matrix left, Matrix right, Matrix product) {
+    if (left.columns != right.rows || product.rows != left.rows || product.columns != right.columns)
+        return invalid("a matrix has the wrong size");
+    return product.columns == 1 || product.column_stride == 1 ||
+           invalid("the rows of a product are not contiguous");
+}
+
 static PyObject *py_matmul(PyObject *module, PyObject *arguments) {
     PyObject *py_left, *py_right, *py_product;
-    int rows, inner, columns;
-    if (!PyArg_ParseTuple(arguments, "OOOiii", &py_left, &py_right, &py_product, &rows, &inner,
-                          &columns))
+    int rounds = false;
+    if (!PyArg_ParseTuple(arguments, "OOO|p", &py_left, &py_right, &py_product, &rounds))
         return NULL;
     Borrowed borrowed = {0};
-    float *left, *right, *product;
-    bool ok = ((rows > 0 && inner > 0 && columns > 0) || invalid("a matrix is empty")) &&
-              reserve(&borrowed, 3) &&
-              borrow(&borrowed, py_left, PyBUF_SIMPLE, 4, &left, (int64_t)rows * inner) &&
-              borrow(&borrowed, py_right, PyBUF_SIMPLE, 4, &right, (int64_t)inner * columns) &&
-              borrow(&borrowed, py_product, PyBUF_WRITABLE, 4, &product, (int64_t)rows * columns);
+    Matrix left, right, product;
+    bool ok = reserve(&borrowed, 3) && borrow_matrix(&borrowed, py_left, PyBUF_SIMPLE, &left) &&
+              borrow_matrix(&borrowed, py_right, PyBUF_SIMPLE, &right) &&
+              borrow_matrix(&borrowed, py_product, PyBUF_WRITABLE, &product) &&
+              is_product(left, right, product);
     if (ok) {
         Py_BEGIN_ALLOW_THREADS
-        matmul(left, right, product, rows, inner, columns);
+        ok = matmul(left, right, product, rounds);
         Py_END_ALLOW_THREADS
+        if (!ok) PyErr_NoMemory();
     }
     release(&borrowed);
     return ok ? Py_NewRef(Py_None) : NULL;

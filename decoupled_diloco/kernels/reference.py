@@ -33,19 +33,26 @@ def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
     np.frombuffer(target, dtype=np.uint8)[:] = np.frombuffer(source, dtype=np.uint8)
 
 
-def matmul(  # noqa: PLR0917 - the C function takes no keywords
-    left: Floats, right: Floats, product: Floats, rows: int, inner: int, columns: int
-) -> None:
-    """Writes the product of fp32 [rows, inner] and [inner, columns], which it does not overlap.
+def matmul(left: Floats, right: Floats, product: Floats, rounds: bool = False, /) -> None:
+    """Writes the product of finite fp32 [m, k] and [k, n], which it does not overlap.
 
-    Each run of 256 terms is summed in order, and then the runs are.
+    Each run of 256 terms is summed in order, and then the runs are. With ``rounds``, the factors,
+    which must be below 2^60, are first rounded to 12 significant bits. Every term is then exact, so
+    the C kernel can fuse it with its addition, at twice the speed.
     """
+    if rounds:
+        left, right = _to_12_bits(left), _to_12_bits(right)
     product[:] = 0
-    for first in range(0, inner, 256):
-        run = np.zeros((rows, columns), dtype=np.float32)
-        for k in range(first, min(first + 256, inner)):
+    for first in range(0, len(right), 256):
+        run = np.zeros(product.shape, dtype=np.float32)
+        for k in range(first, min(first + 256, len(right))):
             run += left[:, k, None] * right[k]
         product += run
+
+
+def _to_12_bits(matrix: Floats) -> Floats:
+    bits = (matrix.view(np.uint32) + np.uint32(0x800)) & np.uint32(0xFFFFF000)
+    return np.where(np.abs(matrix) < 2.0**-60, np.float32(0), bits.view(np.float32))
 
 
 def combine(  # noqa: PLR0917 - the C function takes no keywords

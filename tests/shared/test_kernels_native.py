@@ -419,19 +419,26 @@ def test_copy_refuses_invalid_arguments(c):
 
 
 @pytest.mark.parametrize("inner", [1, 7, 256, 600])
-def test_matmul_gives_the_bits_of_the_reference(inner):
+@pytest.mark.parametrize(("rounds", "atol"), [(False, 1e-3), (True, 2e-2)])
+@pytest.mark.parametrize("order", "CF")
+def test_matmul_gives_the_bits_of_the_reference(inner, rounds, atol, order):
     rng = np.random.default_rng(inner)
-    for rows, columns in itertools.product((1, 4, 7), (1, 9, 16, 35)):
+    for rows, columns in itertools.product((1, 8, 19), (1, 9, 32, 547)):
         left = rng.standard_normal((rows, inner), dtype=np.float32)
         right = rng.standard_normal((inner, columns), dtype=np.float32)
         ours, theirs = (np.full((rows, columns), np.nan, np.float32) for _ in range(2))
-        native().matmul(left, right, ours, rows, inner, columns)
-        reference.matmul(left, right, theirs, rows, inner, columns)
+        left[8:16, :256] = 0
+        left[2:3] *= 1e-20  # These two have products that underflow.
+        right[:, 2:3] *= 1e-20
+        left, right = left.copy(order), right.copy(order)
+        native().matmul(left, right, ours, rounds)
+        reference.matmul(left, right, theirs, rounds)
         assert ours.tobytes() == theirs.tobytes()
-        np.testing.assert_allclose(ours, left @ right, atol=1e-3)
+        np.testing.assert_allclose(ours, left @ right, atol=atol)
 
 
-@pytest.mark.parametrize("sizes", [(2, 1, 1), (1, 2, 1), (1, 1, 2), (-1, -1, -1), (0, 1, 1)])
-def test_matmul_refuses_sizes_that_its_buffers_do_not_have(sizes):
-    with pytest.raises(ValueError, match=r"wrong size|empty"):
-        native().matmul(ONE, ONE, ONE.copy(), *sizes)
+def test_matmul_refuses_what_is_no_matrix_of_the_right_size():
+    square = np.zeros((2, 2), np.float32)
+    any_place = [square[:1], square[:, :1], square[:0], square[0], np.float16(square), b"", None]
+    wrong = {"left": any_place, "right": any_place, "product": [*any_place, square.T]}
+    assert_each_is_refused(native().matmul, {name: square.copy() for name in wrong}, wrong)

@@ -24,7 +24,7 @@ _POLYNOMIAL: Final = tuple(np.float32(x) for x in (3.4445, -4.775, 2.0315))
 _ITERATIONS: Final = 5
 """Muon's iteration. It maps singular values from 0.002 to 1 to between 0.68 and 1.21."""
 
-_MIN_NORM: Final = 1e-30
+MIN_NORM: Final = 1e-30
 """Norm below which fp32 cannot resolve a direction."""
 
 
@@ -131,10 +131,10 @@ def flatten(matrix: Floats) -> None:
     """
     unit = matrix.copy()
     norm = _norm(unit)
-    if not _MIN_NORM <= norm <= 1 / _MIN_NORM:
+    if not MIN_NORM <= norm <= 1 / MIN_NORM:
         return
     unit *= np.float32(1 / norm)
-    gram = _product(unit, unit.T.copy())
+    gram = _product(unit, unit.T)
     total = factor = _polynomial(gram)
     for _ in range(_ITERATIONS - 1):
         gram = _product(_product(factor, gram), factor)
@@ -153,7 +153,7 @@ def _polynomial(gram: Floats) -> Floats:
 
 def _product(left: Floats, right: Floats) -> Floats:
     product = np.empty((len(left), right.shape[1]), np.float32)
-    backend.matmul(left, right, product, len(left), *right.shape)
+    backend.matmul(left, right, product)
     return product
 
 
