@@ -17,7 +17,8 @@ from decoupled_diloco.errors import Reason, UsageError
 ENTRY_POINTS: Final = "decoupled_diloco.outer_optimizers"
 
 BUILT_IN: Final = tuple(
-    x.name for x in pkgutil.iter_modules([str(Path(__file__).parent / "outer" / "optimizers")])
+    keyword(x.name)
+    for x in pkgutil.iter_modules([str(Path(__file__).parent / "outer" / "optimizers")])
 )
 
 
@@ -29,7 +30,8 @@ class MissingOptimizerError(UsageError):
 def load_optimizer(name: str) -> Any:  # noqa: ANN401 - `OuterOptimizer.named` has the type
     """Returns the subclass of `OuterOptimizer` with this name. Raises `MissingOptimizerError`."""
     if name in BUILT_IN:
-        return pkgutil.resolve_name(f"decoupled_diloco.outer.optimizers.{name}:{name.title()}")
+        module, kind = name.replace("-", "_"), name.title().replace("-", "")
+        return pkgutil.resolve_name(f"decoupled_diloco.outer.optimizers.{module}:{kind}")
     from importlib.metadata import entry_points  # noqa: PLC0415 - it slows every start
 
     installed = entry_points(group=ENTRY_POINTS)

@@ -86,9 +86,10 @@ class Moments(NamedTuple):
 class OuterOptimizer:
     """SGD with Nesterov momentum, which a subclass changes by its hooks and attributes.
 
-    A round calls `push` for each contribution, `merged` on their merge, and then `numbers` and
-    `step`. The log holds the merged gradient and the numbers, and standbys, restarts and exports
-    repeat only `step`. An object must therefore keep nothing from one round to the next.
+    A round calls `push` for each contribution, `merged` on their merge, `matrix` on each matrix of
+    that, and then `numbers` and `step`. The log holds the merged gradient and the numbers, and
+    standbys, restarts and exports repeat only `step`. An object must therefore keep nothing from
+    one round to the next.
 
     A shard's vectors are a range of the fragment, made of whole slabs. A hook that needs norms is
     written as a generator: ``norms = yield Sum(vector, units=self.tensors)`` gives the norm of each
@@ -109,11 +110,15 @@ class OuterOptimizer:
     extra_state: ClassVar[tuple[str, ...]] = ()
     """The names of the fp32 vectors that `step` keeps beside the momentum."""
     vocabulary_warm_up: ClassVar[int] = 0
-    """The first merges, in which `merged` sees the embeddings as vectors."""
+    """The first merges, in which `merged` sees the embeddings as vectors. `matrix` then sees no
+    tensor that has a side as long as an embedding's vocabulary."""
     work_vectors: ClassVar[int] = 1
     """For the planner: the fp32 copies of a fragment that its hooks make in a round."""
     cpu_ns: ClassVar[float] = 0.0
     """For the planner: its CPU time per parameter beyond Nesterov, as in `make bench-outer`."""
+    matrix_ns: ClassVar[float] = 0.0
+    """For the planner: the CPU time of `matrix` per parameter, in a model of width 4,096. It is
+    taken to grow with the width, and to spread over the kernels' threads."""
     released_log_key: ClassVar[str | None] = None
     """The key under which earlier releases log its `numbers`. A new optimizer has none."""
 
@@ -149,6 +154,13 @@ class OuterOptimizer:
     def merged(self, gradient: Sum) -> Sum | Measuring[Sum]:
         """Returns what is logged in place of the merged gradient, which is damped already."""
         return gradient
+
+    def matrix(self, gradient: Floats) -> None:
+        """Changes one whole matrix of the merged gradient, fp32 [rows, columns], in place.
+
+        Shards exchange the parts of a matrix that lies across their ranges. For results that are
+        the same on every machine, use the products in `decoupled_diloco.kernels.linalg`.
+        """
 
     def numbers(self, count: int, pushes: Sequence[tuple[float, int]]) -> Mapping[str, float]:
         """Returns a few finite numbers for `step`, such as a bias correction.

@@ -65,7 +65,7 @@ class ShardServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Sends the files from which a version of a range is rebuilt.
+        """Sends the files from which a version of a range is rebuilt, or a part of a merged gradient.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

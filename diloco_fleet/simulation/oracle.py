@@ -14,10 +14,12 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role, ranges_of
 from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
+from decoupled_diloco.outer.matrices import MatrixWork, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
+from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -370,7 +372,17 @@ class Oracle:
         merged = total.result(damping)
         sizes = unit_sizes(spec, settings.granularity) if method is MergeMethod.RDA else []
         check_round(merged.dense() / np.float32(damping), pushes, sums, sizes)
-        is_spared = spec.role is Role.EMBEDDING and global_step <= 3 * num_fragments
+        return self._flattened(global_step, merged)
+
+    def _flattened(self, global_step: int, merged: Sum) -> Sum:
+        num_fragments = self._layout.num_fragments
+        settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
+        is_early = global_step <= 3 * num_fragments
+        if settings.outer_optimizer == "isoloco-whole":
+            matrices = matrices_in(spec.pieces, of_vocabulary(self._layout) if is_early else ())
+            MatrixWork(list(matrices), flatten).apply(vector := merged.dense())
+            return Sum(vector)
+        is_spared = spec.role is Role.EMBEDDING and is_early
         if settings.outer_optimizer == "isoloco" and not is_spared:
             tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
             return Sum(tiling.flattened(merged))

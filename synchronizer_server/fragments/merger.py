@@ -20,6 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded, Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Layout, Role, Share
 from decoupled_diloco.outer import FragmentState, OuterOptimizer, OuterSettings, OuterStep, Push
+from decoupled_diloco.outer.matrices import MatrixWork, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import Measuring, locally, measured
 from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.settings import RunSettings
@@ -286,14 +287,27 @@ class Merger:
         return self._sums[global_step][1]
 
     def take_sum(self, global_step: int, damping: float = 1.0) -> Sum:
-        """Removes the sum of a round, damps it, and returns `OuterOptimizer.merged` of that."""
-        return locally(self.take_sum_collectively(global_step, damping))
+        """Removes the sum of a round, damps it, and passes it through the optimizer's hooks."""
+        gradient, work = locally(self.take_sum_collectively(global_step, damping))
+        if work is None:
+            return gradient
+        work.apply(vector := gradient.dense())
+        return Sum(vector)
 
-    def take_sum_collectively(self, global_step: int, damping: float) -> Measuring[Sum]:
-        """Computes `take_sum`."""
+    def _matrix_work(self, global_step: int, optimizer: OuterOptimizer) -> MatrixWork | None:
+        if type(optimizer).matrix is OuterOptimizer.matrix:
+            return None
+        spared = of_vocabulary(self._layout) if self._is_early(global_step, optimizer) else ()
+        return MatrixWork(list(matrices_in(optimizer.pieces, spared)), optimizer.matrix)
+
+    def take_sum_collectively(
+        self, global_step: int, damping: float
+    ) -> Measuring[tuple[Sum, MatrixWork | None]]:
+        """Computes `take_sum`, but leaves any work on whole matrices to the caller."""
         optimizer, total = self._sums.pop(global_step)
         gradient = yield from total.summing(damping)
-        return (yield from measured(optimizer.merged(gradient)))
+        gradient = yield from measured(optimizer.merged(gradient))
+        return gradient, self._matrix_work(global_step, optimizer)
 
     def merge(
         self,
@@ -396,12 +410,15 @@ class Merger:
     def _optimizer_in(self, global_step: int, fragment: int) -> OuterOptimizer:
         """Returns the optimizer whose `merged` a round calls."""
         usual = self._optimizer(fragment)
-        num_merges = merges_between(0, global_step, self._layout.num_fragments)
-        is_early = self._warms_up and num_merges < usual.vocabulary_warm_up
+        is_early = self._is_early(global_step, usual)
         if not is_early or self._layout.fragments[fragment].role is not Role.EMBEDDING:
             return usual
         pieces = [replace(x, shape=(x.num_elements,)) for x in usual.pieces]
         return type(usual)(self._settings, pieces, usual.start, usual.stop)
+
+    def _is_early(self, global_step: int, optimizer: OuterOptimizer) -> bool:
+        num_merges = merges_between(0, global_step, self._layout.num_fragments)
+        return self._warms_up and num_merges < optimizer.vocabulary_warm_up
 
     def _take_rule(self, global_step: int, fragment: int) -> Rule | None:
         optimizer = self._optimizer(fragment)

@@ -36,7 +36,7 @@ from synchronizer_server.shards.transfer import Incoming, receive_files
 
 
 class ShardService(shard_pb2_grpc.ShardServiceServicer):
-    """Serves the shard's synchronizer, and the shard of the same number in another replica."""
+    """Serves the shard's synchronizer, and other shards."""
 
     def __init__(self, shard: Shard, refusals: Refusals) -> None:
         self._shard, self._limits = shard, StreamLimits(refusals)
@@ -57,7 +57,7 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
     async def Read(
         self, request: shard_pb2.ReadRequest, context: Context
     ) -> AsyncIterator[shard_pb2.ReadResponse]:
-        """Sends a version of a range."""
+        """Sends a version of a range, or a part of a merged gradient."""
         files = self._read(request)
         main = self._shard.stripes.spread(STANDBY, request, shard_pb2.ReadResponse, files)
         async for message in answers(context, main):
@@ -75,6 +75,12 @@ class ShardService(shard_pb2_grpc.ShardServiceServicer):
         ranges = self._shard.ranges_of(request.shard)
         if request.run_id != self._shard.run_id:
             raise DilocoError(Reason.RUN_MISMATCH, f"this shard holds run {self._shard.run_id!r}")
+        if request.HasField("gradient"):
+            if self._shard.session is None:
+                raise not_connected()
+            async for message in self._shard.session.exchange.serve(request.gradient):
+                yield message
+            return
         held = version_from(request.held) if request.HasField("held") else None
         async for file in ranges.files(request.fragment, version_from(request.version), held):
             for message in file.messages(shard_pb2.ReadResponse):

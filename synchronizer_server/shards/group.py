@@ -103,6 +103,7 @@ class Shards:
         self._run_id, self._process_id, self._store_id = settings.run_id, process_id, store_id
         self._timeout_s = _TIMEOUT_SHARE * settings.lease_timeout_s
         self._security, self._opener = security, opener
+        self._num_groups = 0
 
     def __len__(self) -> int:
         return len(self.addresses)
@@ -150,6 +151,7 @@ class Shards:
         )
 
     async def _greet(self, group: Group) -> None:
+        self._num_groups += 1
         hellos = [
             pb.ShardHello(
                 run_id=self._run_id,
@@ -158,6 +160,8 @@ class Shards:
                 num_shards=len(self),
                 timeout_seconds=self._timeout_s,
                 store_id=self._store_id,
+                group_id=f"{self._process_id}/{self._num_groups}",
+                addresses=self.addresses,
             )
             for number in range(len(self))
         ]

@@ -17,6 +17,7 @@ import numpy as np
 
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.kernels import Doubles, Floats, Sum, Vector
+from decoupled_diloco.layout import ranges_of
 from decoupled_diloco.outer.measuring import Measuring
 from decoupled_diloco.rpc.wire import check_count, malformed, version_from
 from decoupled_diloco.settings import RunSettings
@@ -27,6 +28,7 @@ from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.merger import Merged, Merger, ValidatedGradient
 from synchronizer_server.merge.sums import Summands
 from synchronizer_server.runner import Runner
+from synchronizer_server.shards.exchange import MatrixExchange
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges
 
@@ -45,6 +47,7 @@ class Rounds:
         term: the leader's term.
         runner: runs tensor work.
         send: queues a message to the leader.
+        exchange: moves the parts of matrices between the shards.
 
     Attributes:
         inbox: receives the ranges of pushes.
@@ -57,8 +60,10 @@ class Rounds:
         term: int,
         runner: Runner,
         send: Callable[[pb.ControlResponse], None],
+        *,
+        exchange: MatrixExchange,
     ) -> None:
-        self.settings, self._term = settings, term
+        self.settings, self._term, self._exchange = settings, term, exchange
         self._ranges, self._runner, self._send = ranges, runner, send
         self._merger = Merger(ranges.layout, settings, term, ranges.share)
         self.inbox = Inbox(self._merger, settings, runner)
@@ -156,12 +161,22 @@ class Rounds:
             raise malformed(f"round {global_step} has no sum of fragment {fragment}")
         return self._prepare(order, None)
 
+    async def _take_sum(self, order: pb.PrepareRange) -> Floats | Sum:
+        """Computes this shard's range of `Merger.take_sum`."""
+        summing = self._merger.take_sum_collectively(order.global_step, order.damping or 1.0)
+        gradient, work = await self._compute(order.global_step, summing)
+        if work is None:
+            return gradient
+        vector = await self._runner.submit(gradient.dense)
+        ranges = ranges_of(self._ranges.layout, order.fragment, self._ranges.share.num_shards)
+        await self._exchange.apply(work, order.global_step, ranges, vector)
+        return vector
+
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
         global_step, fragment = order.global_step, order.fragment
         gradient: Floats | Sum | None = None
         if order.WhichOneof("source") is None:
-            summing = self._merger.take_sum_collectively(global_step, order.damping or 1.0)
-            gradient = await self._compute(global_step, summing)
+            gradient = await self._take_sum(order)
         state, version = self._ranges.state(fragment), self._ranges.version(fragment)
 
         def merge() -> Merged:

@@ -37,6 +37,7 @@ from synchronizer_server.fragments.updates import Update
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
+from synchronizer_server.shards.exchange import MatrixExchange
 from synchronizer_server.shards.inbox import Inbox
 from synchronizer_server.shards.ranges import Ranges, Workers
 from synchronizer_server.shards.rounds import Rounds
@@ -195,6 +196,7 @@ class Session(Obeying):
 
     Attributes:
         rounds: its pushes and sums; None until the run is described.
+        exchange: moves the parts of matrices to and from the other shards.
         has_committed: whether the synchronizer has named the versions of a durable record.
     """
 
@@ -207,6 +209,7 @@ class Session(Obeying):
         self._extras: dict[str, ExtraConnections] = {}
         self._described_or_ended = asyncio.Event()
         self.has_committed = False
+        self.exchange = MatrixExchange(hello, shard.workers, self._read_from)
         self.rounds: Rounds | None = None
 
     def yield_to(self, hello: pb.ShardHello) -> None:
@@ -258,6 +261,7 @@ class Session(Obeying):
 
     def _end(self, error: Exception) -> None:
         super()._end(error)
+        self.exchange.close()
         if self.rounds is not None:
             self.rounds.inbox.close()
             self.rounds = None
@@ -328,7 +332,9 @@ class Session(Obeying):
         if self.rounds is not None:  # a new seeder has brought another model
             self.rounds.inbox.close()
         send, term = self._outbox.put_nowait, check_count(run.term, "a term")
-        self.rounds = Rounds(ranges, settings, term, shard.workers.tensors, send)
+        self.rounds = Rounds(
+            ranges, settings, term, shard.workers.tensors, send, exchange=self.exchange
+        )
         self._described_or_ended.set()
 
     async def _load(self, ranges: Ranges, order: pb.LoadVersions) -> pb.ControlResponse:
@@ -413,8 +419,6 @@ class Session(Obeying):
         Raises:
             DilocoError: STALE_BASE if that shard lacks the version, UNAVAILABLE for anything else.
         """
-        if source not in self._sources:
-            self._sources[source] = self._shard.dial(source)
         request = pb.ReadRequest(
             run_id=self._hello.run_id,
             shard=self._share.shard,
@@ -436,9 +440,11 @@ class Session(Obeying):
             raise DilocoError(reason, f"cannot copy from {source}: {error.message}") from error
 
     async def _read_from(
-        self, source: str, request: pb.ReadRequest, num_bytes: int
+        self, source: str, request: pb.ReadRequest, num_bytes: int = 0
     ) -> AsyncGenerator[pb.ReadResponse, None]:
         """Calls another shard's Read, with stripes if about so many bytes cross a long link."""
+        if source not in self._sources:
+            self._sources[source] = self._shard.dial(source)
         stub = shard_pb2_grpc.ShardServiceStub(with_raw_chunks(self._sources[source]))
         stripes = DownloadStripes(STANDBY)
         if num_bytes >= MIN_STRIPED_BYTES and self._shard.dial_extras is not None:

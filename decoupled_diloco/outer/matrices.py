@@ -1,0 +1,76 @@
+"""Finds the matrices in a fragment, and gives each of them to one shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from decoupled_diloco.kernels import Floats
+from decoupled_diloco.layout import Layout, Piece, Range, Role
+
+_MIN_STACKED_SIDE: Final = 16
+"""A tensor of three dimensions with a shorter side is a convolution, and no stack of experts."""
+_MAX_ELEMENTS: Final = 1 << 26
+_MAX_ROWS_PER_COLUMN: Final = 4
+"""A matrix above both limits, such as a vocabulary's, is cut, or one shard would do all of it."""
+
+
+class Matrix(NamedTuple):
+    """A matrix whose rows lie one after the other in a fragment, from element ``start`` on."""
+
+    start: int
+    rows: int
+    columns: int
+
+    @property
+    def stop(self) -> int:
+        """The index after its last element."""
+        return self.start + self.rows * self.columns
+
+
+def matrices_in(pieces: Sequence[Piece], spared: Collection[str] = ()) -> Iterator[Matrix]:
+    """Yields the matrices of a fragment in order, except those of the tensors in ``spared``."""
+    stop = 0
+    for piece in pieces:
+        start, stop = stop, stop + piece.num_elements
+        least = {2: 2, 3: _MIN_STACKED_SIDE}.get(len(piece.shape))
+        if least is None or min(piece.shape[-2:]) < least or piece.tensor in spared:
+            continue
+        rows, columns = piece.shape[-2:]
+        count = -(-rows // max(_MAX_ELEMENTS // columns, _MAX_ROWS_PER_COLUMN * columns))
+        for origin in range(start, stop, rows * columns):
+            for top, bottom in pairwise(rows * i // count for i in range(count + 1)):
+                yield Matrix(origin + top * columns, bottom - top, columns)
+
+
+class MatrixWork(NamedTuple):
+    """The matrices of one round, and the `OuterOptimizer.matrix` that changes them."""
+
+    matrices: Sequence[Matrix]
+    hook: Callable[[Floats], None]
+
+    def apply(self, vector: Floats, start: int = 0) -> None:
+        """Changes those that lie in fp32 [n], which holds the fragment from ``start`` on."""
+        for x in self.matrices:
+            if start <= x.start < start + len(vector):
+                self.hook(vector[x.start - start : x.stop - start].reshape(x.rows, x.columns))
+
+    def aligned(self, ranges: Sequence[Range]) -> list[Range]:
+        """Moves each end of a range that cuts a matrix to the nearer end of that matrix.
+
+        The results still cover the fragment, but some may be empty.
+        """
+        return [Range(x.shard, self._moved(x.start), self._moved(x.stop)) for x in ranges]
+
+    def _moved(self, cut: int) -> int:
+        for x in self.matrices:
+            if x.start < cut < x.stop:
+                return x.start if cut - x.start < x.stop - cut else x.stop
+        return cut
+
+
+def of_vocabulary(layout: Layout) -> set[str]:
+    """Names the embeddings, and the tensors that may be output layers, judging by their shape."""
+    sizes = {x.shape[0] for x in layout.tensors if x.role is Role.EMBEDDING and x.shape}
+    return {x.name for x in layout.tensors if sizes.intersection(x.shape)}

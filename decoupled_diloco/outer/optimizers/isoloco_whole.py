@@ -1,0 +1,69 @@
+"""IsoLoCo (arXiv 2607.03011) on whole matrices, at a cost that CPUs can bear.
+
+Newton and Schulz's iteration takes fifteen products of the matrix's size. One step of a rational
+iteration, such as Halley's, flattens nearly as well with two products and an inverse. It maps each
+singular value x, in units of their root mean square, to ``x / (x^2 + SHIFT) + SLOPE * x``.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco.kernels import Floats, linalg
+from decoupled_diloco.outer.optimizer import OuterOptimizer
+from decoupled_diloco.outer.optimizers.isoloco import MIN_NORM, Isoloco
+
+logger = logging.getLogger(__name__)
+
+SHIFT: Final = 1 / 4
+SLOPE: Final = 1 / 8
+"""With these, singular values from 0.2 to 10 end between 0.69 and 1.35."""
+
+
+class IsolocoWhole(OuterOptimizer):
+    """Flattens each matrix of the merged gradient, and then steps as Nesterov does."""
+
+    defaults = Isoloco.defaults
+    vocabulary_warm_up = Isoloco.vocabulary_warm_up
+    work_vectors = 2
+    matrix_ns = 230.0
+
+    def matrix(self, gradient: Floats) -> None:
+        """See `OuterOptimizer`."""
+        flatten(gradient)
+
+
+def flatten(matrix: Floats) -> None:
+    """Evens out the singular values of fp32 [m, n] in place, and keeps its norm.
+
+    A matrix that is zero or not finite stays as it is.
+    """
+    norm = linalg.norm(matrix)
+    if not MIN_NORM <= norm <= 1 / MIN_NORM:
+        return
+    rows, columns = matrix.shape
+    matrix *= np.float32(math.sqrt(min(rows, columns)) / norm)
+    if rows <= columns:
+        flat = linalg.product(_whitener(matrix), matrix, rounds=True)
+    else:
+        flat = linalg.product(matrix, _whitener(matrix.T), rounds=True)
+    np.multiply(flat, np.float32(norm / linalg.norm(flat)), out=matrix)
+
+
+def _whitener(wide: Floats) -> Floats:
+    """Returns ``(X X^T + SHIFT)^-1 + SLOPE`` as [k, k], for X of [k, n] with a squared norm of k."""
+    diagonal = np.diag_indices(len(wide))
+    shifted = linalg.gram(wide, rounds=True)
+    shifted[diagonal] += np.float32(SHIFT)
+    try:
+        result = linalg.gram(linalg.inverse_factor(shifted).T, rounds=True)
+    except ArithmeticError:
+        # Rounding errors grow with k. If they ever outweigh the shift, the run must still go on.
+        logger.warning("a matrix of %d by %d is merged without flattening", *wide.shape)
+        result = np.zeros_like(shifted)
+    result[diagonal] += np.float32(SLOPE)
+    return result

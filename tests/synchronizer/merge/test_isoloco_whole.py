@@ -1,0 +1,122 @@
+"""The flattening of whole matrices: its mathematics, and the tensors that it covers."""
+
+import numpy as np
+import pytest
+
+from decoupled_diloco.kernels import backend, linalg, reference, use_threads
+from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
+from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in
+from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+
+
+def normal(*shape):
+    return np.random.default_rng(shape).standard_normal(shape, dtype=np.float32)
+
+
+def by_svd(matrix):
+    left, values, right = np.linalg.svd(np.float64(matrix), full_matrices=False)
+    x = values / np.sqrt(np.mean(values**2))
+    flat = x / (x**2 + 1 / 4) + x / 8
+    return left * (flat * np.linalg.norm(values) / np.linalg.norm(flat)) @ right
+
+
+def flattened(matrix):
+    flatten(result := matrix.copy())
+    return result
+
+
+def error(found, expected):
+    return np.linalg.norm(np.float64(found) - expected) / np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize("shape", [(2, 2), (7, 30), (131, 131), (150, 600), (1100, 70)])
+@pytest.mark.parametrize("scale", [1e-25, 1.0, 1e25])
+def test_singular_values_even_out_and_vectors_and_norm_stay(shape, scale):
+    left, _, right = np.linalg.svd(normal(*shape), full_matrices=False)
+    matrix = np.float32(left * (scale * np.arange(1, min(shape) + 1) ** -0.75) @ right)
+    assert error(flattened(matrix), by_svd(matrix)) < 2e-3
+    assert np.linalg.cond(np.float64(flattened(matrix))) < 2
+
+
+@pytest.mark.parametrize("shape", [(2, 100_000), (600, 600)])
+def test_rounding_errors_of_a_matrix_of_rank_one_do_not_grow(shape):
+    matrix = normal(shape[0], 1).repeat(shape[1], axis=1)
+    assert error(flattened(matrix), matrix) < 0.02
+
+
+@pytest.mark.parametrize("value", [0.0, 1e-44, 3e38, np.inf, np.nan])
+def test_matrix_without_a_usable_norm_stays(value):
+    np.testing.assert_array_equal(flattened(np.full((3, 4), value, np.float32)), np.float32(value))
+
+
+def test_a_matrix_without_an_inverse_keeps_its_direction(monkeypatch, caplog):
+    monkeypatch.setattr("decoupled_diloco.outer.optimizers.isoloco_whole.SHIFT", -9)
+    assert error(flattened(normal(3, 4)), normal(3, 4)) < 1e-3
+    assert "without flattening" in caplog.text
+
+
+@pytest.mark.parametrize("shape", [(9, 20), (20, 9)])
+def test_a_row_without_a_gradient_gets_none(shape):
+    matrix = normal(*shape)
+    matrix[3] = 0
+    assert not flattened(matrix)[3].any()
+
+
+@pytest.mark.parametrize("shape", [(140, 300), (300, 140)])
+def test_no_bit_depends_on_blocks_threads_or_kernels(monkeypatch, shape):
+    expected = flattened(normal(*shape)).tobytes()
+    monkeypatch.setattr(linalg, "_BLOCK", 50)
+    use_threads(3)
+    try:
+        assert flattened(normal(*shape)).tobytes() == expected
+    finally:
+        use_threads(1)
+    monkeypatch.setattr(backend, "matmul", reference.matmul)
+    assert flattened(normal(*shape)).tobytes() == expected
+
+
+@pytest.mark.parametrize(
+    ("shape", "expected"),
+    [
+        ((4096, 14336), [(4096, 14336)]),
+        ((14336, 4096), [(14336, 4096)]),
+        ((128, 768, 2048), [(768, 2048)] * 128),
+        ((128256, 4096), [(16032, 4096)] * 8),
+        ((50257, 768), [(50257, 768)]),
+        *((x, []) for x in [(), (9,), (1, 9), (64, 64, 3), (768, 3, 16, 16)]),
+    ],
+)
+def test_the_matrices_of_a_tensor(shape, expected):
+    pieces = [Piece(tensor="x", dim=0, start=0, stop=1, shape=x) for x in [(5,), shape]]
+    assert list(matrices_in(pieces)) == [
+        (5 + i * rows * columns, rows, columns) for i, (rows, columns) in enumerate(expected)
+    ]
+
+
+def test_the_shard_with_the_middle_of_a_matrix_gets_all_of_it():
+    work = MatrixWork([Matrix(5, 5, 5), Matrix(30, 2, 2)], flatten)
+    ranges = [Range(i, 10 * i, 10 * i + 10) for i in range(4)]
+    assert work.aligned(ranges) == [(0, 0, 5), (1, 5, 30), (2, 30, 30), (3, 30, 40)]
+
+
+@pytest.mark.parametrize(("merge", "spared"), [(3, {"a", "b", "c"}), (4, set())])
+def test_the_first_merges_spare_an_output_layer_of_any_name(merge, spared):
+    run = RunSettings(
+        outer_optimizer="isoloco-whole", strategy="balanced", num_fragments=2, overlap=1
+    )
+    shapes = {"a": (50, 16), "b": (50, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
+    roles = dict.fromkeys(shapes, Role.BODY) | {"a": Role.EMBEDDING}
+    tensors = [
+        TensorSpec(name=k, shape=v, dtype="float32", role=roles[k]) for k, v in shapes.items()
+    ]
+    layout = layout_in(run, tensors)
+    merger = Merger(layout, run, 1)
+    for fragment in layout.fragments:
+        step, push = 2 * merge - fragment.index, normal(fragment.num_elements)
+        merger.add(step, fragment.index, ValidatedGradient(push), 1.0)
+        both = np.split(np.stack([push, merger.take_sum(step).dense()]), fragment.offsets[1:], 1)
+        for piece, pair in zip(fragment.pieces, both, strict=True):
+            for before, after in zip(*pair.reshape(2, -1, *piece.shape[-2:]), strict=True):
+                assert error(after, before if piece.tensor in spared else by_svd(before)) < 2e-3
