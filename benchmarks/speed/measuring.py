@@ -16,13 +16,15 @@ if TYPE_CHECKING:
 REPEATS: Final = 7
 
 
-def interleaved(jobs: Mapping[str, Callable[[], object]]) -> dict[str, list[float]]:
+def interleaved(
+    jobs: Mapping[str, Callable[[], object]], repeats: int = REPEATS
+) -> dict[str, list[float]]:
     """Processor seconds of each job in each repeat, after one that warms up.
 
     Jobs take turns, so that a machine whose speed drifts treats them alike.
     """
     seconds: dict[str, list[float]] = {name: [] for name in jobs}
-    for _ in range(1 + REPEATS):
+    for _ in range(1 + repeats):
         for name, job in jobs.items():
             began = time.process_time()
             job()

@@ -26,6 +26,7 @@ __all__ = [
     "NUMPY_REMEDY",
     "combine",
     "copy",
+    "has_threads",
     "matmul",
     "outer_step",
     "run_each",
@@ -55,6 +56,11 @@ def this_platform() -> Platform:
 def use_threads(count: int) -> None:
     """Sets the number of threads that this process runs kernels on. No result depends on it."""
     _pools[:] = [ThreadPoolExecutor(count, thread_name_prefix="kernels")] if count > 1 else []
+
+
+def has_threads() -> bool:
+    """Whether this process runs kernels on more than one thread."""
+    return bool(_pools)
 
 
 def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:

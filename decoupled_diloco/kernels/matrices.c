@@ -13,6 +13,8 @@
 #define COLUMNS 32
 /* The copies of so many columns of the right factor stay in the L2 cache. */
 #define CACHED_COLUMNS 512
+/* The elements in a line of the cache. */
+#define LINE 16
 /* The bits of 2^-60. The product of two smaller numbers could underflow, and would be inexact. */
 #define SMALLEST 0x21800000u
 
@@ -33,6 +35,7 @@ typedef void Multiply(Strip strip, Panel panel, int64_t length, Block block);
                 for (int64_t k = 0; k < length; k++) {                                  \
                     const Floats *from = (Floats *)&panel[k][column];                   \
                     Floats low = from[0], high = from[1];                               \
+                    for (int i = 0; i < lanes / 8; i++) prefetch(from + i);             \
                     for (int i = 0; i < height; i++) {                                  \
                         sums[i][0] = add_product(sums[i][0], strip[row + i][k], low);   \
                         sums[i][1] = add_product(sums[i][1], strip[row + i][k], high);  \
@@ -67,6 +70,15 @@ INLINE Matrix part_of(Matrix matrix, int64_t row, int64_t column, int64_t rows, 
     return matrix;
 }
 
+/* The processor does not foresee short rows that lie far apart. */
+INLINE void fetch_ahead(Matrix part) {
+    int64_t row_step = part.row_stride == 1 ? LINE : 1;
+    int64_t column_step = part.column_stride == 1 ? LINE : 1;
+    for (int64_t i = 0; i < part.rows; i += row_step)
+        for (int64_t j = 0; j < part.columns + column_step - 1; j += column_step)
+            __builtin_prefetch(part_of(part, i, least(j, part.columns - 1), 1, 1).values, 0, 2);
+}
+
 /* Copies a matrix into [rows, columns], padded with zeros. Returns whether any is not zero. */
 INLINE bool pack(Matrix from, float *restrict to, int64_t rows, int64_t columns, bool rounds) {
     if (from.rows < rows || from.columns < columns) memset(to, 0, (size_t)(4 * rows * columns));
@@ -89,8 +101,13 @@ INLINE bool pack(Matrix from, float *restrict to, int64_t rows, int64_t columns,
 INLINE void add_run(Matrix left, Matrix right, Matrix product, bool rounds, Panel *panels,
                     Multiply multiply) {
     int64_t length = left.columns, num_panels = (right.columns + COLUMNS - 1) / COLUMNS;
-    for (int64_t p = 0; p < num_panels; p++)
-        pack(part_of(right, 0, p * COLUMNS, RUN, COLUMNS), *panels[p], length, COLUMNS, rounds);
+    /* Both orders read the factor along its memory. */
+    int64_t step = right.column_stride == 1 ? ROWS : RUN;
+    for (int64_t k = 0; k < length; k += step)
+        for (int64_t p = 0; p < num_panels; p++) {
+            Matrix part = part_of(right, k, p * COLUMNS, step, COLUMNS);
+            pack(part, panels[p][k], part.rows, COLUMNS, rounds);
+        }
     for (int64_t row = 0; row < left.rows; row += ROWS) {
         Strip strip;
         /* This halves the work for a triangular left factor. */
@@ -98,12 +115,13 @@ INLINE void add_run(Matrix left, Matrix right, Matrix product, bool rounds, Pane
         for (int64_t p = 0; p < num_panels; p++) {
             Block block;
             Matrix to = part_of(product, row, p * COLUMNS, ROWS, COLUMNS);
-            for (int64_t i = 0; i < to.rows; i++)
-                for (int j = 0; j < to.columns; j += 15)
-                    __builtin_prefetch(to.values + i * to.row_stride + j, 1, 2);
+            fetch_ahead(to);
+            if (row + ROWS < left.rows && p * LINE < length)
+                fetch_ahead(part_of(left, row + ROWS, p * LINE, ROWS, LINE));
             multiply(strip, panels[p], length, block);
             for (int64_t i = 0; i < to.rows; i++)
-                for (int j = 0; j < to.columns; j++) to.values[i * to.row_stride + j] += block[i][j];
+                for (int j = 0; j < to.columns; j++)
+                    to.values[i * to.row_stride + j] += block[i][j];
         }
     }
 }

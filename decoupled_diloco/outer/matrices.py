@@ -14,6 +14,9 @@ _MIN_STACKED_SIDE: Final = 16
 _MAX_ELEMENTS: Final = 1 << 26
 _MAX_ROWS_PER_COLUMN: Final = 4
 """A matrix above both limits, such as a vocabulary's, is cut, or one shard would do all of it."""
+_LARGE_VOCABULARY: Final = 10_000
+"""From this length on, a model's longest side counts as its vocabulary. That finds a padded output
+layer, and an embedding of a class that the learner does not know, such as Megatron's."""
 
 
 class Matrix(NamedTuple):
@@ -73,4 +76,7 @@ class MatrixWork(NamedTuple):
 def of_vocabulary(layout: Layout) -> set[str]:
     """Names the embeddings, and the tensors that may be output layers, judging by their shape."""
     sizes = {x.shape[0] for x in layout.tensors if x.role is Role.EMBEDDING and x.shape}
+    longest = max((max(x.shape) for x in layout.tensors if len(x.shape) == 2), default=0)
+    if longest >= _LARGE_VOCABULARY:
+        sizes.add(longest)
     return {x.name for x in layout.tensors if sizes.intersection(x.shape)}

@@ -111,7 +111,7 @@ class OuterOptimizer:
     """The names of the fp32 vectors that `step` keeps beside the momentum."""
     vocabulary_warm_up: ClassVar[int] = 0
     """The first merges, in which `merged` sees the embeddings as vectors. `matrix` then sees no
-    tensor that has a side as long as an embedding's vocabulary."""
+    tensor that has a side as long as the vocabulary."""
     work_vectors: ClassVar[int] = 1
     """For the planner: the fp32 copies of a fragment that its hooks make in a round."""
     cpu_ns: ClassVar[float] = 0.0

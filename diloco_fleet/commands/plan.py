@@ -28,6 +28,7 @@ from diloco_fleet.planning.chart_values import (
     certificate_command,
     chart_values,
 )
+from diloco_fleet.planning.matrices import MatrixLoad
 from diloco_fleet.planning.model import CODEC_BITS, COUNT, RATE, FleetModel
 from diloco_fleet.planning.options import fleet_options, load_fleet
 from diloco_fleet.planning.planner import (
@@ -381,6 +382,8 @@ def _shards_text(sizing: Sizing) -> str:
         f"Processes needed for memory: {needed['memory']}, for CPU: {needed['cpu']}, for the link: "
         f"{needed['link']}."
     )
+    if sizing.matrices.threads:
+        text += f"\n{_matrices_text(sizing.matrices)}"
     if shared := round(sizing.shared_snapshot_bytes):
         text += (
             f"\nSnapshots take {size(shared)} more, in a folder or bucket that all shards reach."
@@ -390,6 +393,17 @@ def _shards_text(sizing: Sizing) -> str:
         return text
     more = [] if max(needed.values()) > MAX_SHARDS else ["more --shards"]
     return f"{text}\nThat is too few. Give {', or '.join([*more, ' and '.join(remedies)])}."
+
+
+def _matrices_text(load: MatrixLoad) -> str:
+    holder = "each shard" if load.bits_per_s else "the synchronizer"
+    text = (
+        f"At --width {load.width}, the outer optimizer keeps {load.busy_cores:.1f} cores busy. "
+        f"With --threads {load.threads} for {holder}, a round takes {load.round_s:.1f} s longer."
+    )
+    if load.bits_per_s:
+        text += f" A shard also exchanges {with_unit(load.bits_per_s, RATE)}/s with the others."
+    return textwrap.fill(text, 100, break_on_hyphens=False)
 
 
 def _sizing_table(sizing: Sizing) -> Table:

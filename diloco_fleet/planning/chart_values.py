@@ -180,6 +180,7 @@ def _synchronizer(run: RunSettings, sizing: Sizing, rank: RankLoad, *, is_remote
     holder = sizing.shard or sizing.synchronizer
     storage, resources = f"{_gib(holder.disk_bytes)}Gi", _server(holder.cores, holder.memory_bytes)
     values: Values = {"shards": sizing.num_shards, "storage": storage, "resources": resources}
+    threads = {"DILOCO_THREADS": sizing.matrices.threads} if sizing.matrices.threads > 1 else {}
     if sizing.shard:
         # The leader carries the traffic of other clusters while they cannot reach the router. A
         # fragment's state passes through it for a snapshot without a location.
@@ -193,8 +194,8 @@ def _synchronizer(run: RunSettings, sizing: Sizing, rank: RankLoad, *, is_remote
         }
         # The leader passes on the parts of all learners under its own identity.
         passed_on = sizing.num_learners * math.ceil(num_parts / sizing.num_shards)
-        values |= _variables("shardEnv", _peer_limits(passed_on, round_s))
-    variables = _peer_limits(num_parts, round_s)
+        values |= _variables("shardEnv", _peer_limits(passed_on, round_s) | threads)
+    variables = _peer_limits(num_parts, round_s) | ({} if sizing.shard else threads)
     if (staged_mib := math.ceil(pushes / 2**20)) > _STAGED_MIB:
         variables["DILOCO_MAX_STAGED_MB"] = staged_mib
     # A stopping process reads its store once more, to repair it while it has the state.

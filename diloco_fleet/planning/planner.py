@@ -85,11 +85,12 @@ class _Limits:
     def model_for(self, run: RunSettings) -> FleetModel:
         """Returns the model in which the rounds of these settings run; see `at_distance`."""
         rank = size_rank(self.model, run, self.hosts)
+        hub = size_hub(self.model, run, self.hub)
         return at_distance(
-            self.model,
+            replace(self.model, commit=self.model.commit + hub.matrices.round_s),
             run,
             num_senders=rank.num_holders if self.hosts.rank_routes else 1,
-            num_shards=size_hub(self.model, run, self.hub).num_shards,
+            num_shards=hub.num_shards,
             is_relayed=self.num_sites is not None and run.num_learners > self.num_sites,
         )
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.matrices import MatrixLoad, size_matrices, usual_width
 from diloco_fleet.planning.model import MOST_OF_LINK, RATE, SIZE, FleetModel
 from synchronizer_server.capacity import costs
 
@@ -32,6 +35,11 @@ class Hub:
     shard_link: float = quantity(10e9, RATE, "a shard's bandwidth per second and direction")
     shards: int | None = setting(None, "number of shards [default: the fewest that suffice]")
     standby: bool = setting(False, "add a standby, with shards of its own")
+    width: int | None = setting(
+        None,
+        "shorter side of most of the model's matrices, for isoloco-whole [default: that of a dense "
+        "transformer with --params]",
+    )
 
     def __post_init__(self) -> None:
         if not costs.PROCESS_BYTES < self.shard_memory < math.inf:
@@ -41,6 +49,8 @@ class Hub:
             why = f"shard_link is {self.shard_link:g} bit/s; give at least 1kbit, such as 10Gbit"
         elif self.shards is not None and not 1 <= self.shards <= MAX_SHARDS:
             why = f"shards is {self.shards}; between 1 and {MAX_SHARDS}"
+        elif self.width is not None and not 2 <= self.width <= 2**20:
+            why = f"width is {self.width}; give the model's hidden size, such as 4096"
         else:
             return
         raise UsageError(Reason.CONFIG_INVALID, why)
@@ -102,6 +112,7 @@ class Sizing:
         codec: the codec of the pushes.
         sync_s: the time of a full sync, H inner steps.
         unit_costs: the costs of one parameter with these settings.
+        matrices: the work on whole matrices. The resources include its cores and memory.
         num_shards: S. With 1, the synchronizer holds the model itself.
         shards_needed: the fewest shards for ``memory``, ``cpu`` and ``link``, each taken alone.
         num_replicas: 2 with a standby, else 1.
@@ -116,6 +127,7 @@ class Sizing:
     codec: str
     sync_s: float
     unit_costs: UnitCosts
+    matrices: MatrixLoad
     num_shards: int
     shards_needed: dict[str, int]
     num_replicas: int
@@ -154,14 +166,18 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
     bits_in = 8 * params * run.num_learners * costs.wire_bytes(run.codec_up) / sync_s
     bits_out = 8 * params * (run.num_learners * costs.wire_bytes(run.codec_down) + to_standby)
     bits_out /= sync_s
-    loads = hub.loads(params * unit.memory_bytes, busy_cores, max(bits_in, bits_out))
-    needed = {name: math.ceil(load) for name, load in loads.items()}
+    matrices_on = partial(size_matrices, model, run, hub.width or usual_width(params))
+    needed = _shards_needed(
+        hub, params * unit.memory_bytes, busy_cores, max(bits_in, bits_out), matrices_on
+    )
     count = hub.shards or min(max(needed.values()), MAX_SHARDS)
+    matrices = matrices_on(count)
     snapshots = (run.keep_snapshots + 1) * params  # the oldest goes once the next is complete
     own_snapshots = snapshots * costs.snapshot_bytes(run) if count == 1 else 0.0
+    own_memory = costs.PROCESS_BYTES + matrices.memory_bytes
     holder = Resources(
-        cores=cores_for(busy_cores / count),
-        memory_bytes=costs.PROCESS_BYTES + params * unit.memory_bytes / count,
+        cores=cores_for(busy_cores / count) + matrices.threads,
+        memory_bytes=own_memory + params * unit.memory_bytes / count,
         disk_bytes=_DISK_MARGIN * params * unit.store_bytes / count + own_snapshots,
         written_bytes_per_s=params * unit.written_bytes / sync_s / count,
         in_bits_per_s=bits_in / count,
@@ -175,6 +191,7 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         codec=run.codec_up,
         sync_s=sync_s,
         unit_costs=unit,
+        matrices=matrices,
         num_shards=count,
         shards_needed=needed,
         num_replicas=1 + hub.standby,
@@ -183,6 +200,24 @@ def size_hub(model: FleetModel, run: RunSettings, hub: Hub) -> Sizing:
         total=_total(replica, 1 + hub.standby),
         shared_snapshot_bytes=0.0 if count == 1 else snapshots * costs.state_bytes(run),
     )
+
+
+def _shards_needed(
+    hub: Hub,
+    memory_bytes: float,
+    busy_cores: float,
+    bits_per_s: float,
+    matrices_on: Callable[[int], MatrixLoad],
+) -> dict[str, int]:
+    """Returns the fewest shards by resource, where each shard adds its own work on matrices."""
+
+    def least(resource: str, count: int) -> int:
+        own = matrices_on(count)
+        memory, link = memory_bytes + count * own.memory_bytes, bits_per_s + count * own.bits_per_s
+        needed = math.ceil(hub.loads(memory, busy_cores, link)[resource])
+        return least(resource, needed) if count < needed <= MAX_SHARDS else needed
+
+    return {resource: least(resource, 1) for resource in ("memory", "cpu", "link")}
 
 
 def _total(replica: list[Resources], num_replicas: int) -> Resources:

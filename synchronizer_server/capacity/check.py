@@ -19,6 +19,7 @@ from decoupled_diloco.layout import MAX_SHARDS, Layout, ranges_of
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity import costs
+from synchronizer_server.capacity.flattening import warn_of_narrow_tiles, warn_of_one_thread
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from synchronizer_server.shards.norms import check_norms_fit
@@ -56,6 +57,9 @@ def check_capacity(
     """
     if shards:
         check_norms_fit(layout, run)
+    else:
+        warn_of_one_thread(layout, run, 1)
+    warn_of_narrow_tiles(layout, run)
     # With shards, the only large files that this process sees are those of snapshots.
     snapshots = settings.snapshots
     folder = snapshots if shards and isinstance(snapshots, Path) else settings.store

@@ -26,6 +26,7 @@ SPARE_BYTES: Final = 1.0
 
 MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
+MEASURED_WIDTH: Final = 4096
 CPU_NS: Final = {"bf16": 28.4, "int4": 15.6}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
@@ -101,6 +102,11 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
     return _moving_ns(moved) + OuterOptimizer.named(run.outer_optimizer).cpu_ns
+
+
+def matrix_ns(run: RunSettings, width: int) -> float:
+    """Returns the CPU time of `OuterOptimizer.matrix` in a full sync, which `cpu_ns` leaves out."""
+    return OuterOptimizer.named(run.outer_optimizer).matrix_ns * width / MEASURED_WIDTH
 
 
 def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:

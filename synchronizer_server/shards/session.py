@@ -33,6 +33,7 @@ from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
+from synchronizer_server.capacity.flattening import warn_of_one_thread
 from synchronizer_server.fragments.updates import Update
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.shards.control_stream import Obeying
@@ -157,6 +158,7 @@ class Shard:
         if held and (self.run_id, held.layout.fingerprint, held.share, held.num_retained) == wanted:
             return held
         logger.info("this is %s, with %d parameters", share, share.num_parameters(layout))
+        warn_of_one_thread(layout, settings, share.num_shards)
         self.run_id, every = settings.run_id, self._checkpoint_every
         self.ranges = Ranges(
             layout, share, self.store, self.workers, num_retained=retained, checkpoint_every=every

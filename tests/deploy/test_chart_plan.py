@@ -71,7 +71,7 @@ def memory_of(resources: list[dict], name: str) -> float:
     return quantity(limit)
 
 
-@pytest.mark.parametrize("optimizer", ["nesterov", "isoloco"])
+@pytest.mark.parametrize("optimizer", ["nesterov", "isoloco", "isoloco-whole"])
 def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
     printed = plan(f"{TEAM} --outer-optimizer {optimizer} --json")
     assert "warning" not in printed.err
@@ -81,6 +81,11 @@ def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
     shards = find(hub, "StatefulSet", "synchronizer-0-shard")["spec"]
     assert shards["replicas"] == sizing["num_shards"] == 3
     assert 1.2 * sizing["shard"]["memory_bytes"] < memory_of(hub, "shard") <= 64 * 2**30
+    [shard] = shards["template"]["spec"]["containers"]
+    threads = int(environment(shard).get("DILOCO_THREADS", 1))
+    assert (
+        sizing["matrices"]["busy_cores"] / 3 < threads <= int(shard["resources"]["requests"]["cpu"])
+    )
     [claim] = shards["volumeClaimTemplates"]
     assert quantity(claim["spec"]["resources"]["requests"]["storage"]) > 8e9 * 28 / 3
     assert memory_of(hub, "synchronizer") < 10e9

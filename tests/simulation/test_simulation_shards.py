@@ -43,6 +43,12 @@ def test_no_invariant_is_broken_by_drawn_faults(seeds):
     assert sum(n for x in counts for name, n in x.items() if "_shard_at_" in name) > len(seeds)
 
 
+@pytest.mark.parametrize("has_relays", [False, pytest.param(True, marks=RELEASE)])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 16), marks=RELEASE)])
+def test_matrices_that_lie_across_shards_are_flattened_whole_under_faults(seeds, has_relays):
+    check_seeds(seeds, has_relays=has_relays, outer_optimizer="isoloco-whole")
+
+
 @pytest.mark.parametrize("seeds", [(), pytest.param(range(12), marks=RELEASE)])
 def test_durability_standby_syncs_every_round_that_no_standby_has(seeds, monkeypatch):
     commit, outcomes = Group.commit, set()

@@ -55,7 +55,7 @@ def flatten(matrix: Floats) -> None:
 
 
 def _whitener(wide: Floats) -> Floats:
-    """Returns ``(X X^T + SHIFT)^-1 + SLOPE`` as [k, k], for X of [k, n] with a squared norm of k."""
+    """Returns ``(X X^T + SHIFT)^-1 + SLOPE`` as [k, k], for X of [k, n] with squared norm k."""
     diagonal = np.diag_indices(len(wide))
     shifted = linalg.gram(wide, rounds=True)
     shifted[diagonal] += np.float32(SHIFT)

@@ -5,7 +5,7 @@ import pytest
 
 from decoupled_diloco.kernels import backend, linalg, reference, use_threads
 from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
-from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in
+from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in, of_vocabulary
 from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
@@ -99,6 +99,12 @@ def test_the_shard_with_the_middle_of_a_matrix_gets_all_of_it():
     work = MatrixWork([Matrix(5, 5, 5), Matrix(30, 2, 2)], flatten)
     ranges = [Range(i, 10 * i, 10 * i + 10) for i in range(4)]
     assert work.aligned(ranges) == [(0, 0, 5), (1, 5, 30), (2, 30, 30), (3, 30, 40)]
+
+
+def test_a_large_vocabulary_is_found_without_any_known_embedding():
+    shapes = {"a": (32_000, 8), "b": (32_000, 8), "c": (14_336, 8)}
+    tensors = [TensorSpec(name=k, shape=v, dtype="float32") for k, v in shapes.items()]
+    assert of_vocabulary(layout_in(RunSettings(strategy="balanced"), tensors)) == {"a", "b"}
 
 
 @pytest.mark.parametrize(("merge", "spared"), [(3, {"a", "b", "c"}), (4, set())])

@@ -1,0 +1,43 @@
+"""A run is told when its outer optimizer does not suit the size of its matrices."""
+
+import pytest
+
+from decoupled_diloco.layout import TensorSpec, layout_in
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.capacity import flattening
+
+
+def model(optimizer, shape):
+    run = RunSettings(outer_optimizer=optimizer, strategy="balanced")
+    tensors = [TensorSpec(name=f"w{i}", shape=shape, dtype="float32") for i in range(48)]
+    return layout_in(run, tensors), run
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "shape", "warns"),
+    [
+        ("isoloco", (4096, 4096), True),
+        ("isoloco", (8, 32, 64), True),
+        ("isoloco", (2048, 512), False),
+        ("isoloco", (512, 512, 3), False),
+        ("isoloco-whole", (4096, 4096), False),
+    ],
+)
+def test_tiles_that_miss_most_of_the_model(caplog, optimizer, shape, warns):
+    flattening.warn_of_narrow_tiles(*model(optimizer, shape))
+    assert ("use isoloco-whole" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "width", "has_threads", "warns"),
+    [
+        ("isoloco-whole", 4096, False, True),
+        ("isoloco-whole", 4096, True, False),
+        ("isoloco-whole", 1024, False, False),
+        ("nesterov", 4096, False, False),
+    ],
+)
+def test_wide_matrices_on_one_thread(caplog, monkeypatch, *, optimizer, width, has_threads, warns):
+    monkeypatch.setattr(flattening, "has_threads", lambda: has_threads)
+    flattening.warn_of_one_thread(*model(optimizer, (width, width)), 2)
+    assert ("--threads" in caplog.text) == warns

@@ -1,0 +1,88 @@
+"""Shards bring the parts of a matrix together, and fail clearly where they cannot."""
+
+import asyncio
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.layout import Range
+from decoupled_diloco.outer.matrices import Matrix, MatrixWork
+from decoupled_diloco.v1 import shard_pb2 as pb
+from synchronizer_server.runner import completed
+from synchronizer_server.shards.exchange import MatrixExchange
+
+pytestmark = pytest.mark.asyncio
+
+MATRICES = [Matrix(3, 5, 7), Matrix(38, 2, 3), Matrix(47, 4, 3)]
+SIZE = 60
+
+
+def reverse(matrix):
+    matrix[:] = matrix[::-1, ::-1].copy()
+
+
+def shards_in(group_ids, on_message=lambda x: x):
+    async def read(address, request):
+        async for message in shards[address].serve(request.gradient):
+            yield on_message(message)
+
+    inline = SimpleNamespace(submit=lambda job: completed(job()))
+    workers, shards = SimpleNamespace(tensors=inline, reads=inline), {}
+    names = [f"shard-{i}:1" for i in range(len(group_ids))]
+    for i, group_id in enumerate(group_ids):
+        hello = pb.ShardHello(shard=i, num_shards=len(names), group_id=group_id, addresses=names)
+        shards[names[i]] = MatrixExchange(hello, workers, read)
+    return list(shards.values())
+
+
+async def round_on(shards, global_step=1):
+    count, vector = len(shards), np.arange(SIZE, dtype=np.float32) + global_step
+    ranges = [
+        Range((i + 1) % count, SIZE * i // count, SIZE * (i + 1) // count) for i in range(count)
+    ]
+    work = MatrixWork(MATRICES, reverse)
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for shard, start, stop in ranges:
+                tasks.create_task(
+                    shards[shard].apply(work, global_step, ranges, vector[start:stop])
+                )
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return (vector - global_step).tolist()
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 7, 60])
+async def test_rounds_in_flight_change_each_matrix_once_and_leave_nothing(count):
+    expected, shards = list(range(SIZE)), shards_in("a" * count)
+    for x in MATRICES:
+        expected[x.start : x.stop] = reversed(range(x.start, x.stop))
+    assert await asyncio.gather(round_on(shards, 1), round_on(shards, 2)) == [expected] * 2
+    assert not any(x._offers for x in shards)
+
+
+async def test_no_part_comes_from_an_earlier_attempt_at_the_round():
+    with pytest.raises(DilocoError, match=r"from shard \d at shard-\d:1: its connection") as caught:
+        await round_on(shards_in("ab"))
+    assert caught.value.reason is Reason.UNAVAILABLE
+
+
+async def test_a_damaged_part_fails_the_round():
+    def damaged(message):
+        if message.HasField("chunk"):
+            message.chunk.data = bytes(len(message.chunk.data))
+        return message
+
+    with pytest.raises(DilocoError, match="cannot read a part of a matrix"):
+        await round_on(shards_in("aa", damaged))
+
+
+async def test_a_call_that_waits_for_a_part_ends_with_the_session():
+    [shard] = shards_in("a")
+    waiting = asyncio.ensure_future(anext(shard.serve(pb.GradientPart(group_id="a"))))
+    await asyncio.sleep(0)
+    shard.close()
+    with pytest.raises(DilocoError, match="has ended"):
+        await waiting
