@@ -1,22 +1,35 @@
-/* Gradient and AdamW step of the shipped dense transformer, for sequences of 16 tokens.
+/* Gradient and AdamW step of the shipped dense transformer, for windows of 16 tokens.
  *
- * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB and EPSILON. An activation
- * is a matrix [features, 16], so each feature is two vectors of eight tokens. */
+ * The compiler's command line defines WIDTH, INNER, LAYERS, HEADS, VOCAB and EPSILON. A vector is
+ * one feature of a window's tokens, and an activation is [n, features] of them for n windows. Each
+ * layer takes a group of windows at once, so that its weights stay in the cache. */
 
 #include <math.h>
 #include <stdint.h>
 #include <string.h>
 
 #define T 16
+#define GROUP 16
 #define HEAD (WIDTH / HEADS)
 #define EACH(i, count) for (int i = 0; i < (count); i++)
+#define UNROLLED(i, count) _Pragma("GCC unroll 16") EACH(i, count)
 #define FLOATS(x) ((float *)(x))
 #define INLINE static inline __attribute__((always_inline))
 
-_Static_assert(HEAD % 4 == 0 && WIDTH % T == 0 && INNER % T == 0 && VOCAB % 4 == 0, "bad shape");
+/* A product keeps ROWS x 2 sums in registers. Without AVX-512, a sum takes several of them. */
+#ifdef __AVX512F__
+#define ROWS 8
+#define LANES 16
+#else
+#define ROWS 4
+#define LANES 8
+#endif
 
-typedef float Vec __attribute__((vector_size(32), aligned(4), may_alias));
-typedef int32_t Mask __attribute__((vector_size(32)));
+_Static_assert(HEAD % 8 == 0 && WIDTH % 32 == 0 && INNER % 32 == 0 && VOCAB % 8 == 0, "bad shape");
+
+typedef float Vec __attribute__((vector_size(4 * T), aligned(4), may_alias));
+typedef float Register __attribute__((vector_size(4 * LANES), aligned(4), may_alias));
+typedef int32_t Mask __attribute__((vector_size(4 * T)));
 
 /* The parameters, in the order of `Transformer.parameters`. */
 typedef struct {
@@ -30,23 +43,34 @@ typedef struct {
     float norm[WIDTH];
 } Model;
 
-/* The activations that the backward pass needs. */
+/* The activations that the backward pass needs, without those that are cheap to compute again. */
 typedef struct {
-    Vec scale[2], unit[2 * WIDTH], output[2 * WIDTH];
+    Vec scale[GROUP], unit[GROUP * WIDTH];
 } Normed;
 
 typedef struct {
     Normed norm1, norm2;
-    Vec qkv[6 * WIDTH], attention[HEADS][2 * T], mixed[2 * WIDTH];
-    Vec gate_up[4 * INNER], sigmoid[2 * INNER], hidden[2 * INNER];
-} __attribute__((aligned(64))) Saved;
+    Vec qkv[GROUP * 3 * WIDTH], attention[GROUP][HEADS][T], mixed[GROUP * WIDTH];
+    Vec gate_up[GROUP * 2 * INNER];
+} Saved;
 
-INLINE Vec where(Mask mask, Vec a, Vec b) { return (Vec)((mask & (Mask)a) | (~mask & (Mask)b)); }
+/* `stream` is the residual stream, and then its gradient. `narrow` and `hidden` are temporary. */
+typedef struct {
+    Saved saved[LAYERS];
+    Normed last;
+    Vec stream[GROUP * WIDTH], narrow[GROUP * WIDTH], hidden[GROUP * INNER], logits[GROUP * VOCAB];
+} __attribute__((aligned(64))) Work;
+
+/* Takes a where `sign` is negative, and b elsewhere. */
+INLINE Vec where(Vec sign, Vec a, Vec b) {
+    Mask mask = (Mask)sign >> 31;
+    return (Vec)((mask & (Mask)a) | (~mask & (Mask)b));
+}
 
 /* exp(x) for x limited to [-40, 40], because denormal numbers are slow. */
 INLINE Vec exponential(Vec x) {
     Vec limit = (Vec){0} + 40;
-    x = where(x > limit, limit, where(x < -limit, -limit, x));
+    x = where(limit - x, limit, where(x + limit, -limit, x));
     Mask exponent = __builtin_convertvector(x * (float)M_LOG2E + 127.5f, Mask);
     Vec rest = x - __builtin_convertvector(exponent - 127, Vec) * (float)M_LN2, sum = {0};
     static const float series[] = {1.f / 720, 1.f / 120, 1.f / 24, 1.f / 6, .5f, 1, 1};
@@ -54,158 +78,254 @@ INLINE Vec exponential(Vec x) {
     return sum * (Vec)(exponent << 23);
 }
 
-/* y[r, :16] is set to, or grows by, the sum over k of a[r * by_row + k * by_k] * x[k, :16]. */
-INLINE void product(const float *a, int by_row, int by_k, const Vec *x, float *y, int y_stride,
-                    int rows, int length, int adds) {
-    for (int r = 0; r < rows; r += 4) {
-        Vec sums[4][2];
-        EACH(i, 4) EACH(h, 2) sums[i][h] = adds ? ((Vec *)(y + (r + i) * y_stride))[h] : (Vec){0};
-#pragma GCC unroll 4
-        EACH(k, length) {
-            EACH(i, 4) EACH(h, 2) sums[i][h] += a[(r + i) * by_row + k * by_k] * x[2 * k + h];
+/* Transposes 16 x 16 numbers. Four rounds of interleaving swap the bits of row and column. */
+INLINE void turn(const Vec *x, Vec *y) {
+#if defined(__AVX512F__) && !defined(__clang__)
+    const Mask low = {0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23};
+    Vec rounds[5][T];
+    UNROLLED(i, T) rounds[0][i] = x[i];
+    UNROLLED(r, 4) UNROLLED(i, T) rounds[r + 1][i] =
+        __builtin_shuffle(rounds[r][i / 2], rounds[r][i / 2 + 8], low + i % 2 * 8);
+    UNROLLED(i, T) y[i] = rounds[4][i];
+#else
+    EACH(i, T) EACH(t, T) FLOATS(y)[t * T + i] = FLOATS(x)[i * T + t];
+#endif
+}
+
+/* A matrix whose element (r, b * length + k) is at[r * by_row + b * by_block + k * by_k]. */
+typedef struct {
+    const float *at;
+    int rows, by_row, length, by_k, blocks, by_block;
+} Matrix;
+
+INLINE Matrix plain(const void *at, int rows, int columns) {
+    return (Matrix){at, rows, columns, columns, 1, 1, 0};
+}
+
+INLINE Matrix transposed(const void *at, int rows, int columns) {
+    return (Matrix){at, columns, 1, rows, columns, 1, 0};
+}
+
+/* Multiplies a with `count` columns of vectors, one or two. y[r * y_row + c * y_column] is set to,
+ * or grows by, the sum over k of a(r, k) * x[k + c * x_column]. */
+INLINE void product(Matrix a, int count, const Vec *x, int x_column, Vec *y, int y_row,
+                    int y_column, int adds) {
+    for (int r = 0; r < a.rows; r += ROWS) EACH(part, T / LANES) {
+        Register sums[ROWS][2];
+        UNROLLED(i, ROWS) UNROLLED(c, count) {
+            sums[i][c] = (Register){0};
+            __builtin_prefetch(y + (r + i) * y_row + c * y_column, 1);
         }
-        EACH(i, 4) EACH(h, 2) ((Vec *)(y + (r + i) * y_stride))[h] = sums[i][h];
+        EACH(b, a.blocks) {
+            const float *left = a.at + r * a.by_row + b * a.by_block;
+            const Vec *right = x + b * a.length;
+            for (int k = 0; k < a.length; k++, left += a.by_k, right++) {
+                UNROLLED(i, ROWS) UNROLLED(c, count)
+                    sums[i][c] += left[i * a.by_row] * ((Register *)(right + c * x_column))[part];
+            }
+        }
+        UNROLLED(i, ROWS) UNROLLED(c, count) {
+            Register *out = (Register *)(y + (r + i) * y_row + c * y_column) + part;
+            if (adds) sums[i][c] += *out;
+            *out = sums[i][c];
+        }
     }
 }
 
-/* The three products of a linear layer y = w x, where w is [outputs, inputs]. */
-INLINE void linear(const float *w, const Vec *x, Vec *y, int outputs, int inputs, int adds) {
-    product(w, inputs, 1, x, FLOATS(y), T, outputs, inputs, adds);
+/* y = a x, within one window. */
+INLINE void small_product(Matrix a, const Vec *x, Vec *y) { product(a, 1, x, 0, y, 1, 0, 0); }
+
+/* y is set to, or grows by, w x in each of n windows; n is even. */
+INLINE void linear(Matrix w, const Vec *x, Vec *y, int n, int adds) {
+    for (int j = 0; j < n; j += 2)
+        product(w, 2, x + j * w.length, w.length, y + j * w.rows, 1, w.rows, adds);
 }
 
-INLINE void transposed(const float *w, const Vec *dy, Vec *dx, int outputs, int inputs) {
-    product(w, 1, inputs, dy, FLOATS(dx), T, inputs, outputs, 0);
-}
-
-INLINE void outer(const Vec *dy, const Vec *x, float *dw, int outputs, int inputs, int adds) {
-    float turned[inputs / T][T][T] __attribute__((aligned(64)));
-    EACH(b, inputs / T) EACH(i, T) EACH(t, T) turned[b][t][i] = FLOATS(x)[(b * T + i) * T + t];
-    for (int r = 0; r < outputs; r += 4)
-        EACH(b, inputs / T)
-            product(FLOATS(dy) + r * T, T, 1, (Vec *)turned[b], dw + r * inputs + b * T, inputs, 4,
-                    T, adds);
-}
-
-INLINE void linear_back(const float *w, float *dw, const Vec *x, const Vec *dy, Vec *dx,
-                        int outputs, int inputs) {
-    outer(dy, x, dw, outputs, inputs, 1);
-    transposed(w, dy, dx, outputs, inputs);
-}
-
-static void norm(const float *w, const Vec *x, Normed *saved) {
-    Vec squares[2] = {0};
-    EACH(i, WIDTH) EACH(h, 2) squares[h] += x[2 * i + h] * x[2 * i + h];
-    EACH(t, T) FLOATS(saved->scale)[t] = 1 / sqrtf(FLOATS(squares)[t] / WIDTH + (float)EPSILON);
-    EACH(i, 2 * WIDTH) {
-        saved->unit[i] = x[i] * saved->scale[i % 2];
-        saved->output[i] = saved->unit[i] * w[i / 2];
+/* dx = w^T dy, where w is [outputs, inputs]. It is slow to read a column of w in place. */
+INLINE void linear_back(const float *w, const Vec *dy, Vec *dx, int outputs, int inputs, int n) {
+    _Alignas(64) Vec strips[inputs / T][WIDTH];
+    for (int first = 0; first < outputs; first += WIDTH) {
+        int size = outputs - first < WIDTH ? outputs - first : WIDTH;
+        EACH(k, size) EACH(i, inputs / T) strips[i][k] = ((Vec *)(w + (first + k) * inputs))[i];
+        for (int j = 0; j < n; j += 2)
+            EACH(i, inputs / T)
+                product(transposed(strips[i], size, T), 2, dy + j * outputs + first, outputs,
+                        dx + j * inputs + i * T, 1, inputs, first > 0);
     }
 }
 
-/* Adds to dw and dx. */
-static void norm_back(const float *w, float *dw, const Normed *saved, const Vec *dy, Vec *dx) {
-    Vec along[2] = {0};
-    EACH(i, WIDTH) {
-        Vec a = dy[2 * i] * saved->unit[2 * i], b = dy[2 * i + 1] * saved->unit[2 * i + 1];
-        along[0] += a * (w[i] / WIDTH);
-        along[1] += b * (w[i] / WIDTH);
-        EACH(t, 8) dw[i] += (a + b)[t];
+/* Adds the gradient of a linear layer's weights to dw, which is [outputs, inputs]. */
+INLINE void outer(const Vec *dy, const Vec *x, float *dw, int outputs, int inputs, int n) {
+    _Alignas(64) Vec turned[2 * GROUP * T];
+    Matrix left = {FLOATS(dy), outputs, T, T, 1, n, outputs * T};
+    for (int i = 0; i < inputs; i += 2 * T) {
+        EACH(j, n) EACH(c, 2) turn(x + j * inputs + i + c * T, turned + (c * GROUP + j) * T);
+        product(left, 2, turned, GROUP * T, (Vec *)(dw + i), inputs / T, 1, 1);
     }
-    EACH(i, 2 * WIDTH)
-        dx[i] += saved->scale[i % 2] * (dy[i] * w[i / 2] - saved->unit[i] * along[i % 2]);
 }
 
-/* Rotates queries and keys forward or back. `rotary` holds cosines and sines, [2, HEAD / 2, 16]. */
-static void rotate(Vec *x, const Vec *rotary, float sign) {
-    for (int head = 0; head < 2 * HEADS; head++, x += 2 * HEAD)
-        EACH(i, HEAD) {
-            Vec first = x[i], second = x[HEAD + i], sine = sign * rotary[HEAD + i];
+static void weigh(const float *w, const Normed *saved, Vec *y, int n) {
+    EACH(j, n) EACH(i, WIDTH) y[j * WIDTH + i] = saved->unit[j * WIDTH + i] * w[i];
+}
+
+/* y = w norm(stream), where w is [outputs, WIDTH] and `gain` holds the norm's weights. */
+INLINE void project(const float *gain, const float *w, Normed *saved, Vec *y, int outputs,
+                    Work *work, int n) {
+    EACH(j, n) {
+        Vec *x = work->stream + j * WIDTH, squares = {0};
+        EACH(i, WIDTH) squares += x[i] * x[i];
+        EACH(t, T) saved->scale[j][t] = 1 / sqrtf(squares[t] / WIDTH + (float)EPSILON);
+        EACH(i, WIDTH) saved->unit[j * WIDTH + i] = x[i] * saved->scale[j];
+    }
+    weigh(gain, saved, work->narrow, n);
+    linear(plain(w, outputs, WIDTH), work->narrow, y, n, 0);
+}
+
+/* Adds to dgain, dw and the stream's gradient. */
+INLINE void project_back(const float *gain, float *dgain, const float *w, float *dw,
+                         const Normed *saved, const Vec *dy, int outputs, Work *work, int n) {
+    _Alignas(64) Vec by_token[WIDTH] = {0};
+    weigh(gain, saved, work->narrow, n);
+    outer(dy, work->narrow, dw, outputs, WIDTH, n);
+    linear_back(w, dy, work->narrow, outputs, WIDTH, n);
+    EACH(j, n) {
+        const Vec *d = work->narrow + j * WIDTH, *unit = saved->unit + j * WIDTH;
+        Vec *dx = work->stream + j * WIDTH, along = {0};
+        EACH(i, WIDTH) {
+            by_token[i] += d[i] * unit[i];
+            along += d[i] * unit[i] * gain[i];
+        }
+        EACH(i, WIDTH) dx[i] += saved->scale[j] * (d[i] * gain[i] - unit[i] * (along / WIDTH));
+    }
+    EACH(i, WIDTH) EACH(t, T) dgain[i] += by_token[i][t];
+}
+
+/* Rotates a head's queries and keys forward or back. `rotary` holds cosines, and then sines. */
+static void rotate(Vec *q, const Vec *rotary, float sign) {
+    for (Vec *x = q; x <= q + WIDTH; x += WIDTH)
+        EACH(i, HEAD / 2) {
+            Vec first = x[i], second = x[HEAD / 2 + i], sine = sign * rotary[HEAD / 2 + i];
             x[i] = first * rotary[i] - second * sine;
-            x[HEAD + i] = second * rotary[i] + first * sine;
+            x[HEAD / 2 + i] = second * rotary[i] + first * sine;
         }
 }
 
 /* Replaces each column by its softmax times `total`. */
 static void softmax(Vec *x, int rows, float total) {
-    EACH(h, 2) {
-        Vec top = x[h], sum = {0};
-        EACH(i, rows) top = where(x[2 * i + h] > top, x[2 * i + h], top);
-        EACH(i, rows) sum += x[2 * i + h] = exponential(x[2 * i + h] - top);
-        EACH(i, rows) x[2 * i + h] *= total / sum;
-    }
+    Vec top = x[0], sum = {0};
+    EACH(i, rows) top = where(top - x[i], x[i], top);
+    EACH(i, rows) sum += x[i] = exponential(x[i] - top);
+    EACH(i, rows) x[i] *= total / sum;
 }
 
-static void forward(const Block *w, Saved *s, const Vec *rotary, Vec *x) {
-    static const Mask positions[2] = {{0, 1, 2, 3, 4, 5, 6, 7}, {8, 9, 10, 11, 12, 13, 14, 15}};
-    norm(w->norm1, x, &s->norm1);
-    linear(w->qkv, s->norm1.output, s->qkv, 3 * WIDTH, WIDTH, 0);
-    rotate(s->qkv, rotary, 1);
-    EACH(head, HEADS) {
-        Vec *q = s->qkv + 2 * HEAD * head, *p = s->attention[head];
-        transposed(FLOATS(q + 2 * WIDTH), q, p, HEAD, T);
-        EACH(i, 2 * T) p[i] = where(positions[i % 2] < i / 2, (Vec){0} - 1e30f, p[i] / sqrtf(HEAD));
-        softmax(p, T, 1);
-        linear(FLOATS(q + 4 * WIDTH), p, s->mixed + 2 * HEAD * head, HEAD, T, 0);
-    }
-    linear(w->out, s->mixed, x, WIDTH, WIDTH, 1);
-    norm(w->norm2, x, &s->norm2);
-    linear(w->gate_up, s->norm2.output, s->gate_up, 2 * INNER, WIDTH, 0);
-    EACH(i, 2 * INNER) {
-        s->sigmoid[i] = 1 / (1 + exponential(-s->gate_up[i]));
-        s->hidden[i] = s->gate_up[i] * s->sigmoid[i] * s->gate_up[2 * INNER + i];
-    }
-    linear(w->down, s->hidden, x, WIDTH, INNER, 1);
+/* One head of one window. Its keys and values follow the queries at distances of WIDTH. */
+static void attend(Vec *q, Vec *p, Vec *mixed, const Vec *rotary) {
+    const Vec positions = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}, zero = {0};
+    rotate(q, rotary, 1);
+    small_product(transposed(q + WIDTH, HEAD, T), q, p);
+    EACH(i, T) p[i] = where(positions - (float)i, zero - 1e30f, p[i] * (1 / sqrtf(HEAD)));
+    softmax(p, T, 1);
+    EACH(i, T) p[i] = where(positions - (float)i, zero, p[i]);
+    small_product(plain(q + 2 * WIDTH, HEAD, T), p, mixed);
 }
 
-static void backward(const Block *w, Block *dw, const Saved *s, const Vec *rotary, Vec *dx) {
-    Saved d;
-    linear_back(w->down, dw->down, s->hidden, dx, d.hidden, WIDTH, INNER);
-    EACH(i, 2 * INNER) {
-        Vec gate = s->gate_up[i], common = d.hidden[i] * s->sigmoid[i];
-        d.gate_up[i] = common * s->gate_up[2 * INNER + i] * (1 + gate * (1 - s->sigmoid[i]));
-        d.gate_up[2 * INNER + i] = common * gate;
+/* Replaces queries, keys and values by their gradients. */
+static void attend_back(Vec *q, const Vec *p, const Vec *dmixed, const Vec *rotary) {
+    _Alignas(64) Vec dp[T], turned[T], dq[HEAD], mean = {0};
+    small_product(transposed(q + 2 * WIDTH, HEAD, T), dmixed, dp);
+    turn(p, turned);
+    small_product(plain(dmixed, HEAD, T), turned, q + 2 * WIDTH);
+    EACH(i, T) mean += p[i] * dp[i];
+    EACH(i, T) dp[i] = p[i] * (dp[i] - mean) * (1 / sqrtf(HEAD));
+    small_product(plain(q + WIDTH, HEAD, T), dp, dq);
+    turn(dp, turned);
+    small_product(plain(q, HEAD, T), turned, q + WIDTH);
+    EACH(i, HEAD) q[i] = dq[i];
+    rotate(q, rotary, -1);
+}
+
+static void forward(const Block *w, Saved *s, const Vec *rotary, Work *work, int n) {
+    project(w->norm1, w->qkv, &s->norm1, s->qkv, 3 * WIDTH, work, n);
+    EACH(j, n) EACH(h, HEADS) {
+        Vec *q = s->qkv + j * 3 * WIDTH + h * HEAD;
+        attend(q, s->attention[j][h], s->mixed + j * WIDTH + h * HEAD, rotary);
     }
-    linear_back(w->gate_up, dw->gate_up, s->norm2.output, d.gate_up, d.mixed, 2 * INNER, WIDTH);
-    norm_back(w->norm2, dw->norm2, &s->norm2, d.mixed, dx);
-    linear_back(w->out, dw->out, s->mixed, dx, d.mixed, WIDTH, WIDTH);
-    EACH(head, HEADS) {
-        const Vec *q = s->qkv + 2 * HEAD * head, *p = s->attention[head];
-        Vec *dq = d.qkv + 2 * HEAD * head, *dp = d.attention[0], mean[2] = {0};
-        outer(d.mixed + 2 * HEAD * head, p, FLOATS(dq + 4 * WIDTH), HEAD, T, 0);
-        transposed(FLOATS(q + 4 * WIDTH), d.mixed + 2 * HEAD * head, dp, HEAD, T);
-        EACH(i, T) EACH(h, 2) mean[h] += p[2 * i + h] * dp[2 * i + h];
-        EACH(i, 2 * T) dp[i] = p[i] * (dp[i] - mean[i % 2]) / sqrtf(HEAD);
-        linear(FLOATS(q + 2 * WIDTH), dp, dq, HEAD, T, 0);
-        outer(q, dp, FLOATS(dq + 2 * WIDTH), HEAD, T, 0);
+    linear(plain(w->out, WIDTH, WIDTH), s->mixed, work->stream, n, 1);
+    project(w->norm2, w->gate_up, &s->norm2, s->gate_up, 2 * INNER, work, n);
+    EACH(j, n) EACH(i, INNER) {
+        Vec gate = s->gate_up[2 * j * INNER + i], up = s->gate_up[(2 * j + 1) * INNER + i];
+        work->hidden[j * INNER + i] = gate * up / (1 + exponential(-gate));
     }
-    rotate(d.qkv, rotary, -1);
-    linear_back(w->qkv, dw->qkv, s->norm1.output, d.qkv, d.mixed, 3 * WIDTH, WIDTH);
-    norm_back(w->norm1, dw->norm1, &s->norm1, d.mixed, dx);
+    linear(plain(w->down, WIDTH, INNER), work->hidden, work->stream, n, 1);
+}
+
+/* Gradients take the place of the saved activations, which are in the cache by then. */
+static void backward(const Block *w, Block *dw, Saved *s, const Vec *rotary, Work *work, int n) {
+    linear_back(w->down, work->stream, work->hidden, WIDTH, INNER, n);
+    EACH(j, n) EACH(i, INNER) {
+        Vec *at = s->gate_up + 2 * j * INNER + i, gate = at[0], up = at[INNER];
+        Vec sigmoid = 1 / (1 + exponential(-gate)), common = work->hidden[j * INNER + i] * sigmoid;
+        __builtin_prefetch(at + 32);
+        __builtin_prefetch(at + INNER + 32);
+        at[0] = common * up * (1 + gate * (1 - sigmoid));
+        at[INNER] = common * gate;
+        work->hidden[j * INNER + i] = gate * sigmoid * up;
+    }
+    outer(work->stream, work->hidden, dw->down, WIDTH, INNER, n);
+    project_back(w->norm2, dw->norm2, w->gate_up, dw->gate_up, &s->norm2, s->gate_up, 2 * INNER,
+                 work, n);
+    outer(work->stream, s->mixed, dw->out, WIDTH, WIDTH, n);
+    linear_back(w->out, work->stream, work->narrow, WIDTH, WIDTH, n);
+    EACH(j, n) EACH(h, HEADS) {
+        Vec *q = s->qkv + j * 3 * WIDTH + h * HEAD;
+        attend_back(q, s->attention[j][h], work->narrow + j * WIDTH + h * HEAD, rotary);
+    }
+    project_back(w->norm1, dw->norm1, w->qkv, dw->qkv, &s->norm1, s->qkv, 3 * WIDTH, work, n);
+}
+
+/* Returns the summed loss of up to GROUP windows, and adds its gradient times `share` to dw. */
+static float add_group(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens,
+                       const int64_t *labels, int count, float share, Work *work) {
+    _Alignas(64) Vec rows[T];
+    int n = count + count % 2; /* A window of zeros completes the last pair, and adds nothing. */
+    float loss = 0;
+    memset(work->stream, 0, sizeof work->stream);
+    EACH(j, count) for (int i = 0; i < WIDTH; i += T) {
+        EACH(t, T) rows[t] = *(Vec *)(w->embedding + tokens[j * T + t] * WIDTH + i);
+        turn(rows, work->stream + j * WIDTH + i);
+    }
+    EACH(i, LAYERS) forward(&w->blocks[i], &work->saved[i], rotary, work, n);
+    project(w->norm, w->embedding, &work->last, work->logits, VOCAB, work, n);
+    EACH(j, count) {
+        Vec *logits = work->logits + j * VOCAB;
+        softmax(logits, VOCAB, share);
+        EACH(t, T) loss -= logf(logits[labels[j * T + t]][t] / share);
+        EACH(t, T) logits[labels[j * T + t]][t] -= share;
+    }
+    memset(work->stream, 0, sizeof work->stream);
+    project_back(w->norm, dw->norm, w->embedding, dw->embedding, &work->last, work->logits, VOCAB,
+                 work, n);
+    for (int i = LAYERS; i--;)
+        backward(&w->blocks[i], &dw->blocks[i], &work->saved[i], rotary, work, n);
+    EACH(j, count) for (int i = 0; i < WIDTH; i += T) {
+        turn(work->stream + j * WIDTH + i, rows);
+        EACH(t, T) *(Vec *)(dw->embedding + tokens[j * T + t] * WIDTH + i) += rows[t];
+    }
+    return loss;
 }
 
 /* Returns the mean loss of `count` windows, and writes its gradient. Both arrays are [count, 16]. */
 float gradient(const Model *w, Model *dw, const Vec *rotary, const int64_t *tokens,
                const int64_t *labels, int count) {
-    Saved saved[LAYERS];
-    _Alignas(64) Normed last;
-    _Alignas(64) Vec x[2 * WIDTH], dy[2 * WIDTH], logits[2 * VOCAB];
-    float loss = 0;
+    static _Thread_local Work own; /* It is too large for the stack. */
+    Work *volatile work = &own;    /* Otherwise inner loops look its address up again. */
+    float loss = 0, share = 1.f / (T * count);
     memset(dw, 0, sizeof *dw);
-    for (int window = 0; window < count; window++, tokens += T, labels += T) {
-        EACH(t, T) EACH(i, WIDTH) FLOATS(x)[i * T + t] = w->embedding[tokens[t] * WIDTH + i];
-        EACH(i, LAYERS) forward(&w->blocks[i], &saved[i], rotary, x);
-        norm(w->norm, x, &last);
-        linear(w->embedding, last.output, logits, VOCAB, WIDTH, 0);
-        softmax(logits, VOCAB, 1.f / (T * count));
-        EACH(t, T) loss -= logf(FLOATS(logits)[labels[t] * T + t] * (T * count));
-        EACH(t, T) FLOATS(logits)[labels[t] * T + t] -= 1.f / (T * count);
-        linear_back(w->embedding, dw->embedding, last.output, logits, dy, VOCAB, WIDTH);
-        memset(x, 0, sizeof x);
-        norm_back(w->norm, dw->norm, &last, dy, x);
-        for (int i = LAYERS; i--;) backward(&w->blocks[i], &dw->blocks[i], &saved[i], rotary, x);
-        EACH(t, T) EACH(i, WIDTH) dw->embedding[tokens[t] * WIDTH + i] += FLOATS(x)[i * T + t];
+    for (int j = 0; j < count; j += GROUP) {
+        int size = count - j < GROUP ? count - j : GROUP;
+        loss += add_group(w, dw, rotary, tokens + j * T, labels + j * T, size, share, work);
     }
-    return loss / (T * count);
+    return loss * share;
 }
 
 /* Takes AdamW's step number `count` along `clip * dw`, on elements from `start` to `stop`. */

@@ -46,6 +46,7 @@ def _compiled(config: ModelConfig) -> ctypes.CDLL:
         "EPSILON": config.norm_epsilon,
     }
     flags = ["-O3", "-march=native", "-mtune=generic", "-fno-math-errno", "-shared", "-fPIC"]
+    flags += ["-Wno-psabi"]  # Only inlined functions take vectors wider than a register.
     flags += [f"-D{name}={value}" for name, value in sizes.items()]
     with tempfile.TemporaryDirectory() as folder:
         source, path = Path(__file__).with_suffix(".c"), f"{folder}/step.so"
