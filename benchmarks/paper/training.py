@@ -39,6 +39,7 @@ from diloco_fleet.replay.trainer import ShippedTrainer
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import Corpus
 from learner_client.train.evaluate import evaluate
+from learner_client.train.model import Model
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
@@ -46,9 +47,16 @@ from synchronizer_server.fragments.merger import merges_between
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 
+Weights = dict[str, Tensor]
+
 MODELS: Final = ("mlp", "transformer")
-WIDE: Final = "tiny-wide"
-"""The preset ``tiny`` with feed-forward layers of 288, which gives it 504,672 parameters."""
+WIDE, ONE_LAYER, MILLION = "tiny-wide", "one-layer", "million"
+SHAPES: Final[dict[str, dict[str, Any]]] = {
+    WIDE: {"intermediate_size": 288},
+    ONE_LAYER: {"num_layers": 1, "hidden_size": 128, "num_heads": 4, "intermediate_size": 256},
+    MILLION: {"num_layers": 4, "hidden_size": 160, "num_heads": 5, "intermediate_size": 320},
+}
+"""Changes to the preset ``tiny``, which give it 504,672, 196,992 and 1,066,400 parameters."""
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
@@ -64,8 +72,8 @@ class Trial:
         batch: tokens of one step of all planned learners together.
         learning_rate: peak of the inner one.
         model: ``mlp`` is `SmallModel`; ``transformer`` is the shipped trainer with two layers;
-            any other name is `WIDE` or a preset of it. An image stands for `SEQUENCE_LENGTH` of
-            ``batch``.
+            any other name is one of its presets or of `SHAPES`. An image stands for
+            `SEQUENCE_LENGTH` of ``batch``.
         inner: further settings of the trainer by name.
         is_fused: the steps are those of `FusedTrainee`, if this machine has a C compiler.
         data_parallel: one model takes the whole batch; ``fleet`` and ``run`` do not count.
@@ -147,18 +155,24 @@ def _code_hash() -> str:
     return hashlib.sha256(b"".join(x.read_bytes() for x in files)).hexdigest()
 
 
-def train(trial: Trial, corpus: Corpus) -> Trained:
-    """Trains until the token budget is spent; raises as `simulate` and `replay`."""
-    if trial.data_parallel:
-        return _train_data_parallel(trial, corpus)
+def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained:
+    """Trains until the token budget is spent; raises as `simulate` and `replay`.
+
+    A transformer begins with the weights ``start``, if they are given.
+    """
     began = time.process_time()
+    if trial.data_parallel:
+        model, num_tokens = train_data_parallel(trial, corpus, start)
+        loss, accuracy = _measure(model, corpus)
+        cpu_s = time.process_time() - began
+        return Trained(loss=loss, accuracy=accuracy, num_tokens=num_tokens, cpu_s=cpu_s)
     recorder = RelayedTape(trial.sites) if trial.sites else SyntheticTape()
     probe = _trainer(trial, _setup(trial, corpus, trial.steps))()
     layout = layout_in(trial.run, probe.parameters.tensors)
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
     with late_updates(trial.lag_s):
         outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
-    setup = _setup(trial, corpus, outcome.merging.num_rounds)
+    setup = _setup(trial, corpus, outcome.merging.num_rounds, start)
     trainer = _trainer(trial, setup)
     decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
     ages: list[int] = []
@@ -176,7 +190,7 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
             on_round=count_ages,
             host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
         )
-    loss, accuracy = _measure(trial, setup, result.layout, result.published)
+    loss, accuracy = _measure(_model_of(trial, setup, result.layout, result.published), corpus)
     return Trained(
         loss=loss,
         accuracy=accuracy,
@@ -192,21 +206,19 @@ def train(trial: Trial, corpus: Corpus) -> Trained:
     )
 
 
-def _train_data_parallel(trial: Trial, corpus: Corpus) -> Trained:
-    began = time.process_time()
-    setup = _setup(
-        replace(trial, fleet=_FLEET, run=_RUN).with_run(num_learners=1), corpus, trial.steps
-    )
+def train_data_parallel(
+    trial: Trial, corpus: Corpus, start: Weights | None = None
+) -> tuple[SmallModel | Model, int]:
+    """Trains one model on the whole batch. Returns it, and the number of its tokens."""
+    alone = replace(trial, fleet=_FLEET, run=_RUN).with_run(num_learners=1)
+    setup = _setup(alone, corpus, trial.steps, start)
     trainee, whole = _trainer(trial, setup)(), TraceEntry()
     whole.shard.SetInParent()
     trainee.follow(whole)
     num_tokens = sum(trainee.step(step) for step in range(trial.steps))
     layout = layout_in(setup.run, trainee.parameters.tensors)
     vectors = [vector_of(trainee.parameters, layout, p) for p in range(layout.num_fragments)]
-    loss, accuracy = _measure(trial, setup, layout, vectors)
-    return Trained(
-        loss=loss, accuracy=accuracy, num_tokens=num_tokens, cpu_s=time.process_time() - began
-    )
+    return _model_of(trial, setup, layout, vectors), num_tokens
 
 
 def _fleet_for_budget(trial: Trial) -> FleetModel:
@@ -229,8 +241,9 @@ def _is_alive(timeline: Timeline) -> Array:
 
 def settings_for(trial: Trial, num_global_steps: int) -> TrainSettings:
     """The trainer's settings in a trial whose schedule has this length."""
+    presets = dict.fromkeys(MODELS, "micro") | dict.fromkeys(SHAPES, "tiny")
     return TrainSettings(
-        preset=(dict.fromkeys(MODELS, "micro") | {WIDE: "tiny"}).get(trial.model, trial.model),
+        preset=presets.get(trial.model, trial.model),
         sequence_length=SEQUENCE_LENGTH,
         batch_size=trial.batch // SEQUENCE_LENGTH // trial.run.num_learners,
         learning_rate=trial.learning_rate,
@@ -242,13 +255,24 @@ def settings_for(trial: Trial, num_global_steps: int) -> TrainSettings:
     )
 
 
-def _setup(trial: Trial, corpus: Corpus, num_global_steps: int) -> Setup:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _TrialSetup(Setup):
+    start: Weights | None
+
+    def build_model(self) -> Model:
+        model = Setup.build_model(self)
+        if self.start is not None:
+            model.load_state_dict(self.start)
+        return model
+
+
+def _setup(
+    trial: Trial, corpus: Corpus, num_global_steps: int, start: Weights | None = None
+) -> Setup:
     settings = settings_for(trial, num_global_steps)
-    config = config_for(settings, corpus.info)
-    if trial.model == WIDE:
-        config = replace(config, intermediate_size=288)
+    config = replace(config_for(settings, corpus.info), **SHAPES.get(trial.model, {}))
     run = replace(trial.run, num_learners=settings.num_shards)
-    return Setup(run=run, trainer=settings, corpus=corpus, config=config)
+    return _TrialSetup(run=run, trainer=settings, corpus=corpus, config=config, start=start)
 
 
 def _trainer(trial: Trial, setup: Setup) -> Trainer:
@@ -259,14 +283,19 @@ def _trainer(trial: Trial, setup: Setup) -> Trainer:
     return ShippedTrainer(setup)
 
 
-def _measure(
+def _model_of(
     trial: Trial, setup: Setup, layout: Layout, vectors: list[Tensor]
-) -> tuple[float, float | None]:
-    """Held-out loss and accuracy."""
+) -> SmallModel | Model:
     model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
-    parameters, tokens = ModuleParameters(model), setup.corpus.held_out
+    parameters = ModuleParameters(model)
     for fragment, vector in zip(layout.fragments, vectors, strict=True):
         parameters.write_fragment(fragment, vector)
+    return model
+
+
+def _measure(model: SmallModel | Model, corpus: Corpus) -> tuple[float, float | None]:
+    """Held-out loss and accuracy."""
+    tokens = corpus.held_out
     if isinstance(model, SmallModel):
         return held_out_loss(model, tokens), None
     result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)

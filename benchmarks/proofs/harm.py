@@ -29,7 +29,7 @@ from benchmarks.harness.output import SEEDS
 from benchmarks.harness.site_trials import Trial, site_report, try_sites
 from benchmarks.harness.sites import Site, random_bytes
 from benchmarks.paper.training import SEQUENCE_LENGTH
-from benchmarks.quality.__main__ import write_corpora
+from benchmarks.quality.corpora import write_corpora
 from benchmarks.quality.report import table_of
 from benchmarks.quality.runs import DENSE
 from decoupled_diloco.settings import RunSettings

@@ -14,7 +14,7 @@ import torch
 
 from benchmarks.harness.output import SEEDS, spread
 from benchmarks.paper.training import Trial, train
-from benchmarks.quality.__main__ import write_corpora
+from benchmarks.quality.corpora import write_corpora
 from decoupled_diloco.codecs import Codec, Payload
 from diloco_fleet.report.text import markdown_table
 from learner_client.train.corpus import Corpus

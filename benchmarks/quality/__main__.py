@@ -10,7 +10,6 @@ import math
 import multiprocessing
 import platform
 import subprocess
-import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,54 +20,23 @@ from typing import Any, Final
 import click
 import torch
 
-from benchmarks.paper.training import SEQUENCE_LENGTH, WIDE, Trained
+from benchmarks.paper.training import ONE_LAYER, Trained
 from benchmarks.quality.cells import FORMS, Results, Suite, runs_left, survey
+from benchmarks.quality.corpora import write_corpora, write_pinned_corpora
 from benchmarks.quality.optimizer_report import optimizer_markdown
-from benchmarks.quality.optimizers import Optimizers
+from benchmarks.quality.optimizers import OPTIMIZERS
 from benchmarks.quality.report import markdown, picture
-from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform, slowness_here
+from benchmarks.quality.runs import DENSE, Ledger, Run, perform, slowness_here
 from benchmarks.quality.sites import measure_sites
+from benchmarks.quality.studies import STUDIES
 from diloco_fleet.report.plots import save_figure
-from learner_client.train.corpus import Corpus, open_corpus, write_corpus
-from learner_client.train.image_corpus import write_image_corpus
-from learner_client.train.tokenizer import ByteTokenizer
 
 ROOT: Final = Path(__file__).parents[2]
+CONTESTS: Final = {"optimizers": OPTIMIZERS, **STUDIES}
 FOLDERS: Final = {
     "short": "artifacts/quality",
-    "full": "benchmarks/quality_results",
-    "optimizers": "benchmarks/quality_results",
-    "sites": "benchmarks/quality_results",
+    **dict.fromkeys(("full", *CONTESTS, "sites"), "benchmarks/quality_results"),
 }
-MIN_TEXT_BYTES: Final = 10_000_000
-_LEFT_OUT: Final = ("test", "site-packages", "dist-packages", "config-", "_sysconfigdata")
-"""Standard library files that are malformed on purpose or differ between installations."""
-
-
-def _standard_library() -> list[str]:
-    root = Path(sysconfig.get_path("stdlib"))
-    paths = (x.relative_to(root) for x in sorted(root.rglob("*.py")))
-    return [str(root / x) for x in paths if not any(p.startswith(_LEFT_OUT) for p in x.parts)]
-
-
-def write_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
-    """The corpus of each model.
-
-    Raises:
-        ValueError: the text is too short, or as `write_corpus`.
-    """
-    info = write_corpus(
-        sources or _standard_library(),
-        folder / "text",
-        ByteTokenizer(),
-        sequence_length=SEQUENCE_LENGTH,
-        held_out_fraction=0.01,
-    )
-    if info.num_tokens < MIN_TEXT_BYTES:
-        raise ValueError(f"the text has {info.num_tokens:,} bytes; give 10 MB or more with --data")
-    write_image_corpus((), folder / "images")
-    text = open_corpus(folder / "text")
-    return {DENSE: text, WIDE: text, MOE: text, VISION: open_corpus(folder / "images")}
 
 
 def work(
@@ -115,15 +83,15 @@ def _say_left(form: Suite[Any], results: Results, slowness: float) -> None:
     print(f"{len(results)} runs are done; about {len(left)} are left, {minutes:.0f} core-minutes")
 
 
-def write_report(name: str, results: Results, corpus: Corpus, folder: Path) -> str:
+def write_report(name: str, results: Results, folder: Path) -> str:
     """Writes the tables of a form and its picture, if it has one; returns the tables."""
-    text = f"# Quality, {name} form\n\n{corpus.info.num_tokens / 1e6:.1f} MB of text. "
+    text = f"# Quality, {name} form\n\n"
     if name in FORMS:
         complete, _ = survey(FORMS[name], results)
         text += f"{markdown(FORMS[name], complete)}\n![trends]({name}.png)\n"
         save_figure(picture(complete), folder / f"{name}.png")
     else:
-        text += optimizer_markdown(survey(Optimizers(), results)[0])
+        text += optimizer_markdown(CONTESTS[name], survey(CONTESTS[name], results)[0])
     text = (
         f"{text.rstrip()}\n\nEach line of [runs.jsonl](runs.jsonl) names the commit of its run.\n"
     )
@@ -147,7 +115,7 @@ def write_report(name: str, results: Results, corpus: Corpus, folder: Path) -> s
     type=click.Choice(("churn", "calm")),
     help="runs with real processes, or all others, which do not mind a busy machine",
 )
-@click.option("--data", multiple=True, help="text  [default: Python's standard library]")
+@click.option("--data", multiple=True, help="text  [default: the sources of Python or torch]")
 @click.option(
     "--results",
     type=click.Path(path_type=Path, file_okay=False),
@@ -164,7 +132,7 @@ def main(
 ) -> None:
     if name == "sites" and (only or minutes < math.inf):
         raise click.UsageError("the form sites always runs whole; remove --only and --minutes")
-    form: Suite[Any] = FORMS.get(name) or Optimizers()
+    form: Suite[Any] = FORMS.get(name) or CONTESTS[name]
     folder, made_with = results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
 
@@ -178,16 +146,20 @@ def main(
     ):
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            corpora = write_corpora(Path(scratch), data)
+            write = write_pinned_corpora if name in STUDIES else write_corpora
+            corpora = write(Path(scratch), data)
             if name == "sites":
                 tables = measure_sites(corpora[DENSE], Path(scratch), pool)
                 (folder / "sites.md").write_text(tables, encoding="utf-8")
                 print(f"\n{tables}")
                 return
             ledger = Ledger(folder / "runs.jsonl", {k: v.info.hash for k, v in corpora.items()})
+            # The tables of a finished form need no data, unless the caller asks about its own.
+            for run in runs_left(form, {} if data else ledger.results):
+                ledger.check_data(run)
         except ValueError as error:
             raise click.ClickException(str(error)) from error
-        slowness = slowness_here(corpora[DENSE])
+        slowness = slowness_here(corpora[ONE_LAYER if name in STUDIES else DENSE])
         _say_left(form, ledger.results, slowness)
         for run, result in work(
             form,
@@ -199,7 +171,7 @@ def main(
             ledger.add(run, result, made_with)
             expected_s = slowness * run.cost_s
             print(f"{run}: {result.loss:.4f} in {result.cpu_s:.0f} s ({expected_s:.0f} expected)")
-    print(f"\n{write_report(name, ledger.results, corpora[DENSE], folder)}")
+    print(f"\n{write_report(name, ledger.results, folder)}")
     _say_left(form, ledger.results, slowness)
 
 

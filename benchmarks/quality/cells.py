@@ -22,7 +22,7 @@ Changes = Mapping[str, object]
 SIDE_BY_SIDE, HORIZON, BATCH, TRIED = "Side by side", "Horizon", "Batch", "What was tried"
 FIRST_RATE: Final = 0.01
 _MAX_HALF_OCTAVES: Final = 12
-_INT4: Final = {"codec_up": "int4", "codec_down": "int4"}
+INT4: Final = {"codec_up": "int4", "codec_down": "int4"}
 
 
 def _outer(rate: float, momentum: float) -> Changes:
@@ -143,7 +143,7 @@ def _side_by_side(run: Run) -> list[Cell]:
     name = f"M = {run.learners}"
     return [
         Cell(SIDE_BY_SIDE, name, run),
-        Cell(SIDE_BY_SIDE, f"{name}, int4", _with(run, _INT4)),
+        Cell(SIDE_BY_SIDE, f"{name}, int4", _with(run, INT4)),
         Cell(SIDE_BY_SIDE, f"{name}, churn", replace(run, churn=True)),
     ]
 

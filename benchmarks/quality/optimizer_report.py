@@ -1,4 +1,4 @@
-"""The headlines and tables of the form that compares optimizers."""
+"""The tables of the forms that compare optimizers."""
 
 from __future__ import annotations
 
@@ -7,16 +7,8 @@ from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.quality.cells import Measured
-from benchmarks.quality.optimizers import (
-    AFTER,
-    HEADLINES,
-    ROUNDINGS,
-    SEEDS,
-    SINGLE_LEARNERS,
-    Contender,
-    Optimizers,
-)
-from benchmarks.quality.report import finite_spread, headline, table_of
+from benchmarks.quality.optimizers import SEEDS, Contender, Contest, Pairs
+from benchmarks.quality.report import finite_spread, table_of
 from benchmarks.quality.search import BETA1, MUON, OUTER_MOMENTUM, OUTER_RATE, value_of
 
 Complete = Mapping[Contender, Measured]
@@ -48,22 +40,8 @@ def _line(cell: Contender, found: Measured) -> dict[str, str]:
     }
 
 
-def _headlines(complete: Complete) -> Iterator[str]:
-    for cell in (*HEADLINES, AFTER):
-        gap = headline(complete[cell]) if cell in complete else "not measured yet."
-        yield f"- {cell.table}, {cell.name}, above {cell.baseline.name}: {gap}"
-
-
-def _against_one_learner(complete: Complete) -> Iterator[dict[str, str]]:
-    for single, fleets in SINGLE_LEARNERS.items():
-        for fleet in fleets:
-            if single in complete and fleet in complete:
-                gaps = replace(complete[fleet], baselines=complete[single].ours).gaps
-                yield {"model": fleet.table, "run": fleet.name, "% above": finite_spread(gaps, 2)}
-
-
-def _roundings(complete: Complete) -> Iterator[dict[str, str]]:
-    for fleet, other in ROUNDINGS:
+def _compared(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
+    for fleet, other in pairs:
         if fleet in complete and other in complete:
             gaps = replace(complete[fleet], baselines=complete[other].ours).gaps
             yield {
@@ -74,17 +52,36 @@ def _roundings(complete: Complete) -> Iterator[dict[str, str]]:
             }
 
 
-def optimizer_markdown(complete: Complete) -> str:
-    """The headlines, and every table that has a line."""
+def _gains(found: Measured) -> list[float]:
+    return [base.loss - x.loss for x, base in zip(found.ours, found.baselines, strict=True)]
+
+
+def _gains_kept(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
+    for fleet, other in pairs:
+        if fleet in complete and other in complete:
+            kept, whole = _gains(complete[fleet]), _gains(complete[other])
+            yield {
+                "fleet": fleet.table,
+                "run": fleet.name,
+                "of the gain of": other.name,
+                "% kept": f"{100 * fmean(kept) / fmean(whole):.0f}",
+                "by seed": ", ".join(
+                    f"{100 * a / b:.0f}" for a, b in zip(kept, whole, strict=True)
+                ),
+            }
+
+
+def optimizer_markdown(contest: Contest, complete: Complete) -> str:
+    """Returns every table that has a line."""
     parts = [
-        f"{len(complete)} of {len(Optimizers().cells())} cells. Held-out nats per byte; mean and "
+        f"{len(complete)} of {len(contest.cells())} cells. Held-out nats per byte; mean and "
         f"standard deviation over seeds {', '.join(map(str, SEEDS))}. Searches use seed 0.",
-        "\n".join(_headlines(complete)),
     ]
-    if lines := list(_against_one_learner(complete)):
-        parts += ["## Against one learner with the same outer optimizer", table_of(lines)]
-    if lines := list(_roundings(complete)):
-        parts += ["## Codecs and relays, with eight learners and isoloco", table_of(lines)]
+    if lines := list(_gains_kept(contest.gains, complete)):
+        parts += ["## Gain over the baseline", table_of(lines)]
+    for title, pairs in contest.pairs.items():
+        if lines := list(_compared(pairs, complete)):
+            parts += [f"## {title}", table_of(lines)]
     for table in dict.fromkeys(x.table for x in complete):
         cells = sorted(
             (x for x in complete if x.table == table), key=lambda x: (x.is_fleet, x.name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -52,7 +52,7 @@ class Contender:
 
     @property
     def baseline(self) -> Contender:
-        """The nearest data-parallel contender that it stems from; itself if there is none."""
+        """The nearest data-parallel contender that it stems from, or else its first ancestor."""
         if isinstance(self.origin, Run):
             return self
         return self.origin.baseline if self.origin.is_fleet else self.origin
@@ -60,9 +60,9 @@ class Contender:
     @property
     def is_fleet(self) -> bool:
         """Whether it has learners."""
-        return isinstance(self.origin, Contender) and (
-            "learners" in self.values or self.origin.is_fleet
-        )
+        if isinstance(self.origin, Run):
+            return bool(self.origin.learners)
+        return "learners" in self.values or self.origin.is_fleet
 
     def tuned(self, results: Results) -> Run:
         """Returns its run on seed 0, or raises `NotYetError` with the next runs of a search."""
@@ -71,6 +71,33 @@ class Contender:
         for name in self.searches:
             run = climb(run, name, results)
         return run
+
+
+Pairs = Sequence[tuple[Contender, Contender]]
+
+
+@dataclass(frozen=True, slots=True)
+class Contest:
+    """A `Suite` of contenders, each of which is compared with its baseline.
+
+    Attributes:
+        pairs: further comparisons by title, of each first contender with the second.
+        gains: asks how much the first keeps of the second's gain over their common baseline.
+    """
+
+    contenders: Sequence[Contender]
+    pairs: Mapping[str, Pairs] = field(default_factory=dict)
+    gains: Pairs = ()
+
+    def cells(self) -> Sequence[Contender]:
+        """See `Suite`."""
+        return self.contenders
+
+    def measure(self, cell: Contender, results: Results) -> Measured:
+        """See `Suite`."""
+        pair = cell.tuned(results), cell.baseline.tuned(results)
+        found = results_of((replace(x, seed=seed) for x in pair for seed in SEEDS), results)
+        return Measured(pair[0], found[: len(SEEDS)], found[len(SEEDS) :])
 
 
 def _adamw(table: str, model: str, horizon: int, rate: float, *searches: str) -> Contender:
@@ -88,13 +115,12 @@ _ISOLOCO: Final = {"learners": 4, BETA1: 0.8} | _outer("isoloco", 0.7, 0.7)
 _LONG: Final = _adamw(LONG, DENSE, 400, 0.00707, BETA1, RATE)
 _FOUR: Final = _LONG.vary("M = 4, isoloco", _ISOLOCO | {RATE: 0.00354})
 _EIGHT: Final = _FOUR.vary("M = 8, isoloco", {"learners": 8})
-HEADLINES: Final = (
+_LONG_FLEETS: Final = (
     _FOUR,
     _EIGHT,
     _FOUR.vary("M = 4, isoloco, churn", {"crashes": True}),
     _EIGHT.vary("M = 8, isoloco, churn", {"crashes": True}),
 )
-"""The cells that are repeated above the tables."""
 
 _LARGER: Final = _adamw(LARGER, WIDE, 100, 0.005, RATE, BETA1)
 BEFORE: Final = _LARGER.vary("M = 4, nesterov", _NESTEROV)
@@ -106,7 +132,6 @@ _EIGHT_NESTEROV: Final = _LONG.vary("M = 8, nesterov", _NESTEROV | {"learners": 
 SINGLE_LEARNERS: Final = {
     _FOUR.vary("M = 1, isoloco", {"learners": 1}, RATE): (_FOUR, _EIGHT),
     _FOUR_NESTEROV.vary("M = 1, nesterov", {"learners": 1}): (_FOUR_NESTEROV, _EIGHT_NESTEROV),
-    AFTER.vary("M = 1, isoloco", {"learners": 1}): (AFTER,),
 }
 """One learner with the whole batch, and the fleets that have its outer optimizer.
 
@@ -154,17 +179,12 @@ def _further() -> list[Contender]:
     ]
 
 
-class Optimizers:
-    """A `Suite` of contenders."""
-
-    _CELLS: Final = (_LONG, *HEADLINES, _LARGER, BEFORE, AFTER, *SINGLE_LEARNERS, *_further())
-
-    def cells(self) -> Sequence[Contender]:
-        """See `Suite`."""
-        return self._CELLS
-
-    def measure(self, cell: Contender, results: Results) -> Measured:
-        """See `Suite`."""
-        pair = cell.tuned(results), cell.baseline.tuned(results)
-        found = results_of((replace(x, seed=seed) for x in pair for seed in SEEDS), results)
-        return Measured(pair[0], found[: len(SEEDS)], found[len(SEEDS) :])
+OPTIMIZERS: Final = Contest(
+    (_LONG, *_LONG_FLEETS, _LARGER, BEFORE, AFTER, *SINGLE_LEARNERS, *_further()),
+    pairs={
+        "Against one learner with the same outer optimizer": [
+            (fleet, single) for single, fleets in SINGLE_LEARNERS.items() for fleet in fleets
+        ],
+        "Codecs and relays, with eight learners and isoloco": ROUNDINGS,
+    },
+)

@@ -7,11 +7,23 @@ import os
 import random
 import tempfile
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from benchmarks.harness.churned_fleet import run_fleet
-from benchmarks.paper.training import SEQUENCE_LENGTH, WIDE, Trained, Trial, settings_for, train
+from benchmarks.paper.training import (
+    MILLION,
+    ONE_LAYER,
+    SEQUENCE_LENGTH,
+    WIDE,
+    Trained,
+    Trial,
+    Weights,
+    settings_for,
+    train,
+    train_data_parallel,
+)
 from decoupled_diloco.storage.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
@@ -20,6 +32,8 @@ from learner_client.train.evaluate import evaluate
 from learner_client.train.export import load_model
 
 DENSE, MOE, VISION = "micro", "moe-micro", "vit-micro"
+FINE_TUNED: Final = "fine-tuned"
+"""`ONE_LAYER`, which begins with the weights of `_pre_trained` on every seed."""
 H: Final = 12
 KILL_EVERY: Final = 25 * H
 """Global steps between two kills, in the mean."""
@@ -28,7 +42,13 @@ DOWN_FOR: Final = 6 * H
 
 _STEP_S: Final = {DENSE: (4e-3, 10e-6), MOE: (7e-3, 12e-6), VISION: (4e-3, 7e-6)}
 """Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
-_FUSED_STEP_S: Final = {DENSE: (1e-4, 3e-6), WIDE: (2e-3, 36e-6)}
+_FUSED_STEP_S: Final = {
+    DENSE: (1e-4, 3e-6),
+    WIDE: (1e-3, 30e-6),
+    ONE_LAYER: (4e-4, 12e-6),
+    FINE_TUNED: (4e-4, 12e-6),
+    MILLION: (2e-3, 60e-6),
+}
 """The same for `FusedTrainee`."""
 _REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 0.7e-3, 7e-3, 4.0
 """The same per learner and round, and for the start of a process."""
@@ -71,7 +91,7 @@ class Run:
         """The same in the terms of the paper's experiments."""
         usual = {"num_learners": self.learners or 1, "sync_interval": H, "num_fragments": H}
         trial = Trial(
-            model=self.model,
+            model=ONE_LAYER if self.model == FINE_TUNED else self.model,
             steps=self.steps,
             batch=self.batch,
             learning_rate=self.learning_rate,
@@ -92,7 +112,7 @@ class Run:
     @property
     def is_fused(self) -> bool:
         """Whether `FusedTrainee` can take its inner steps."""
-        return self.model in {DENSE, WIDE} and not (self.churn or self.momentum_reset)
+        return self.model in _FUSED_STEP_S and not (self.churn or self.momentum_reset)
 
     @property
     def targets_per_step(self) -> int:
@@ -125,9 +145,20 @@ def slowness_here(text: Corpus) -> float:
     return train(run.trial(), text).cpu_s / run.cost_s
 
 
+@cache
+def _pre_trained(data: Path) -> Weights:
+    run = Run(model=ONE_LAYER, steps=2400, batch=512, learning_rate=0.00177)
+    return train_data_parallel(run.trial(), open_corpus(data))[0].state_dict()
+
+
 def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
-    """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`."""
+    """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`.
+
+    `FINE_TUNED` is pre-trained on the corpus beside it that is named `ONE_LAYER`.
+    """
     corpus = open_corpus(data)
+    if run.model == FINE_TUNED:
+        return train(run.trial(), corpus, _pre_trained(data.with_name(ONE_LAYER)))
     if not run.churn:
         return train(run.trial(), corpus)
     with tempfile.TemporaryDirectory(prefix="quality-") as folder:
@@ -172,25 +203,28 @@ class Ledger:
 
     Args:
         path: the file.
-        hashes: of the corpus of each model.
-
-    Raises:
-        ValueError: the file holds runs on other data.
+        hashes: of the corpus of each model that is to be trained.
     """
 
     def __init__(self, path: Path, hashes: dict[str, str]) -> None:
         self._path, self._hashes = path, hashes
         self._lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
         self.results: dict[Run, Trained] = {}
+        self._on_other_data: dict[str, str] = {}
         for line in map(json.loads, self._lines):
             pairs = {x: tuple(map(tuple, line["run"].get(x, ()))) for x in ("changes", "inner")}
             run = Run(**line["run"] | pairs)
-            if line["corpus"] != hashes[run.model]:
-                raise ValueError(
-                    f"{path} holds runs on other data, made with {line['made_with']}; use that "
-                    "Python and the same --data, or begin anew with --results FOLDER"
-                )
+            if line["corpus"] != hashes.get(run.model):
+                self._on_other_data[run.model] = line["made_with"]
             self.results[run] = Trained(**line["result"])
+
+    def check_data(self, run: Run) -> None:
+        """Raises ValueError if a new run would be compared with runs on other data."""
+        if made_with := self._on_other_data.get(run.model):
+            raise ValueError(
+                f"{self._path} holds runs of {run.model} on other data, made with {made_with}; use "
+                "those versions and the same --data, or begin anew with --results FOLDER"
+            )
 
     def add(self, run: Run, result: Trained, made_with: str) -> None:
         """Keeps a run; the file is whole whenever this process dies."""

@@ -20,6 +20,7 @@ from benchmarks.harness.provenance import provenance
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.small_model import Array
 from benchmarks.paper.training import SEQUENCE_LENGTH
+from benchmarks.quality.corpora import torch_files, write_text
 from benchmarks.quality.optimizers import SEEDS
 from benchmarks.quality.runs import DENSE
 from decoupled_diloco.settings import RunSettings
@@ -30,13 +31,12 @@ from diloco_fleet.planning.timeline import Timeline, make_timeline
 from diloco_fleet.replay.run import replay
 from diloco_fleet.replay.trainer import ShippedTrainer
 from diloco_fleet.report.text import markdown_table
-from learner_client.train.corpus import Corpus, open_corpus, write_corpus
+from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.evaluate import evaluate
 from learner_client.train.model import Model
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
-from learner_client.train.tokenizer import ByteTokenizer
 from synchronizer_server.tape.reader import Tape
 from synchronizer_server.tape.synthetic import SyntheticTape
 
@@ -210,15 +210,8 @@ def _row(name: str, run: SiteRun, against: SiteRun, results: Mapping[SiteRun, Lo
 def measure_sites(main: Corpus, scratch: Path, pool: Executor) -> str:
     """Trains all runs, with PyTorch's C++ headers as the other text, and returns the tables."""
     made_with = provenance()
-    headers = sorted(map(str, (Path(torch.__file__).parent / "include/c10").rglob("*.h")))
-    folders = {MAIN: main.folder, OTHER: scratch / OTHER}
-    write_corpus(
-        headers,
-        folders[OTHER],
-        ByteTokenizer(),
-        sequence_length=SEQUENCE_LENGTH,
-        held_out_fraction=0.05,
-    )
+    other = write_text(torch_files("*.h", "include/c10"), scratch / OTHER, 0.05)
+    folders = {MAIN: main.folder, OTHER: other.folder}
     tables = comparisons()
     runs = [
         replace(x, seed=seed) for lines in tables.values() for _, x, _ in lines for seed in SEEDS

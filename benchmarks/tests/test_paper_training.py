@@ -13,7 +13,16 @@ from benchmarks.paper.comparison import Row, data_parallel, failing, table, with
 from benchmarks.paper.compression import lossy_codecs
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
-from benchmarks.paper.training import WIDE, Trained, Trial, _setup, train, train_once
+from benchmarks.paper.training import (
+    MILLION,
+    WIDE,
+    Trained,
+    Trial,
+    _setup,
+    train,
+    train_data_parallel,
+    train_once,
+)
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.host import vector_of
@@ -54,19 +63,21 @@ def test_the_step_in_numpy_is_that_of_autograd_and_the_shipped_optimizer(corpus)
 
 
 @pytest.mark.parametrize(
-    ("model", "optimizer"), [("micro", "adamw"), (WIDE, "adamw"), ("micro", "muon")]
+    ("model", "optimizer"),
+    [("micro", "adamw"), (WIDE, "adamw"), (MILLION, "adamw"), ("micro", "muon")],
 )
 def test_the_fused_step_is_that_of_the_shipped_trainer(corpus, model, optimizer, monkeypatch):
     monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.clone)  # PyTorch's Muon in fp32
     inner = (("beta1", 0.8), ("inner_optimizer", optimizer), ("muon_momentum", 0.6))
-    trial = replace(SHORT, model=model, inner=inner, batch=256, learning_rate=0.003)
+    # 19 windows for each learner make a full group of the kernel, and an odd rest.
+    trial = replace(SHORT, model=model, inner=inner, batch=608, learning_rate=0.003)
     setup, entry, moves = _setup(trial.with_run(num_fragments=24), corpus, 40), TraceEntry(), []
     entry.shard.shard, entry.shard.position = 1, 3
     for trainee in (ShippedTrainer(setup)(), FusedTrainee(setup)):
         layout = layout_in(setup.run, trainee.parameters.tensors)
         before = [vector_of(trainee.parameters, layout, x.index) for x in layout.fragments]
         trainee.follow(entry)
-        assert [trainee.step(step) for step in range(4)] == [128] * 4
+        assert [trainee.step(step) for step in range(4)] == [304] * 4
         moves.append([vector_of(trainee.parameters, layout, p) - x for p, x in enumerate(before)])
     for shipped, fused in zip(*moves, strict=True):
         assert (fused - shipped).norm() < 1e-3 * shipped.norm()
@@ -104,6 +115,14 @@ def test_a_fleet_makes_up_for_the_steps_that_crashes_cost(corpus):
     trained = train(SHORT.with_fleet(params=1e6, crash_every=60.0, restart=30.0), corpus)
     assert trained.goodput < 0.9
     assert trained.num_tokens == pytest.approx(SHORT.steps * SHORT.batch, abs=SHORT.batch)
+
+
+@pytest.mark.parametrize("is_one_job", [True, False])
+def test_fine_tuning_begins_with_the_given_weights(corpus, is_one_job):
+    trial = replace(SHORT, model="micro", is_fused=True, data_parallel=True)
+    start = train_data_parallel(trial, corpus)[0].state_dict()
+    idle = replace(trial, steps=12, learning_rate=1e-9, seed=1, data_parallel=is_one_job)
+    assert train(idle, corpus, start).loss == pytest.approx(train(trial, corpus).loss, rel=1e-4)
 
 
 def test_late_updates_make_pushes_stale(corpus):

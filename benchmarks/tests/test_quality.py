@@ -12,11 +12,12 @@ from benchmarks.paper.training import Trained, settings_for
 from benchmarks.quality.__main__ import work
 from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
 from benchmarks.quality.optimizer_report import optimizer_markdown
-from benchmarks.quality.optimizers import SEEDS, Optimizers
+from benchmarks.quality.optimizers import OPTIMIZERS, SEEDS
 from benchmarks.quality.report import markdown, trend
 from benchmarks.quality.runs import DENSE, MOE, VISION, Ledger, Run, perform
 from benchmarks.quality.search import value_of
 from benchmarks.quality.sites import LARGE, SMALL, SiteRun, record
+from benchmarks.quality.studies import STUDIES
 from learner_client.train.image_corpus import write_corpus_for
 from synchronizer_server.tape.reader import Tape
 
@@ -71,8 +72,11 @@ def test_it_goes_on_from_its_file_and_never_on_other_data(results, tmp_path):
     for run, result in islice(played({}), 14):
         ledger.add(run, result, "Python 3")
     assert [run for run, _ in played(Ledger(path, HASHES).results)] == list(results)[14:]
+    elsewhere = Ledger(path, HASHES | {DENSE: "b"})
+    assert list(elsewhere.results) == list(ledger.results)
+    elsewhere.check_data(replace(run, model=VISION))
     with pytest.raises(ValueError, match="other data, made with Python 3"):
-        Ledger(path, HASHES | {DENSE: "b"})
+        elsewhere.check_data(run)
 
 
 def test_no_run_begins_that_would_end_too_late():
@@ -99,7 +103,7 @@ def test_what_is_left_is_counted(results):
 
 def test_optimizers_are_tuned_on_seed_0_and_judged_on_others_against_a_named_baseline():
     """Seed 0 is best at a beta1 of 0.6, and the other seeds would prefer 0.9."""
-    form, results = Optimizers(), {}
+    form, results = OPTIMIZERS, {}
     figures = dict.fromkeys(("cpu_s", "goodput", "participation", "merges", "mean_age"), 1.0)
     while wanted := survey(form, results)[1]:
         for run in wanted:
@@ -112,11 +116,22 @@ def test_optimizers_are_tuned_on_seed_0_and_judged_on_others_against_a_named_bas
     complete, _ = survey(form, results)
     assert {run.trial().seed for run in results} - set(SEEDS) == {0}
     assert {value_of(x.run, "beta1") for x in complete.values() if not x.run.learners} == {0.6}
-    text = optimizer_markdown(complete)
-    assert text.count("above AdamW data-parallel: 1.20") == 5
+    text = optimizer_markdown(form, complete)
+    assert "| M = 8, isoloco, churn | 2.024 ± 0.000 | 1.20 ± 0.00 | AdamW data-parallel |" in text
     assert "| 3.00 ± 0.00 | Muon data-parallel |" in text
     assert "| int4, two sites with relays | int4 | 0.40 ± 0.00 | 0.40, 0.40, 0.40 |" in text
-    assert optimizer_markdown({}).count("not measured yet") == 5
+    assert optimizer_markdown(form, {}).startswith(f"0 of {len(complete)} cells")
+
+
+def test_the_gain_that_is_kept_counts_from_nesterov_with_as_many_learners():
+    form, results = STUDIES["flattening"], {}
+    gains = {("isoloco", 128): 0.2, ("isoloco", 2): 0.02, ("isoloco-whole", 128): 0.15}
+    for run in runs_left(form, {}):
+        gain = gains.get((value_of(run, "outer_optimizer"), value_of(run, "outer_tile")), 0.0)
+        results[run] = Trained(loss=run.learners - gain, num_tokens=1, cpu_s=1.0, merges=50.0)
+    text = optimizer_markdown(form, survey(form, results)[0])
+    assert text.count("isoloco-whole | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
+    assert text.count("tiles | Newton-Schulz on whole matrices | 10 |") == 2
 
 
 def test_a_power_law_is_extrapolated_and_nothing_else():
