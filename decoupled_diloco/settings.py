@@ -118,7 +118,7 @@ class RunSettings:
     outer_optimizer: str = choice(
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
-        "gradients against the momentum; isoloco-whole, which flattens the singular values of "
+        "gradients against the momentum; isoloco-wide, which flattens the singular values of "
         "merged matrices; isoloco, which does so only within small tiles; cgad, which is Adam with "
         "stale outer gradients scaled down; or one that an installed package provides",
         Group.MERGING,
@@ -127,7 +127,7 @@ class RunSettings:
         0.4,
         "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
         "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco. "
-        "isoloco, isoloco-whole and cgad have defaults of their own",
+        "isoloco, isoloco-wide and cgad have defaults of their own",
         Group.MERGING,
         bounds=(1e-9, 100.0),
     )

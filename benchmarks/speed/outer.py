@@ -11,7 +11,7 @@ from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import bars, interleaved, summary
 from benchmarks.speed.merge import round_of
 from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
-from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
+from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.report.text import markdown_table
@@ -39,7 +39,7 @@ def measure(width: int) -> dict[str, list[float]]:
 
 
 def measure_layer() -> dict[str, list[float]]:
-    """Times isoloco-whole on the matrices of a layer at their real size, by repeat."""
+    """Times isoloco-wide on the matrices of a layer at their real size, by repeat."""
     rng = np.random.default_rng(0)
     jobs = {str(x): partial(flatten, rng.standard_normal(x, np.float32)) for x in LAYER}
     seconds = np.array(list(interleaved(jobs, repeats=2).values()))
@@ -55,9 +55,9 @@ def main() -> None:
         ["round", *(f"{x}, ns per parameter" for x in times)],
         ([name, *(summary(x[name]) for x in times.values())] for name in RUNS),
     )
-    whole = times["isoloco-whole"] = measure_layer()
+    whole = times["isoloco-wide"] = measure_layer()
     table += "\n\n" + markdown_table(
-        ["isoloco-whole", "ns per parameter", "cores at 8B and 96 s per sync"],
+        ["isoloco-wide", "ns per parameter", "cores at 8B and 96 s per sync"],
         ([name, summary(x), summary([8 * ns / 96 for ns in x])] for name, x in whole.items()),
     )
     name, first = next(iter(times.items()))

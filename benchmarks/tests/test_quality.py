@@ -125,12 +125,12 @@ def test_optimizers_are_tuned_on_seed_0_and_judged_on_others_against_a_named_bas
 
 def test_the_gain_that_is_kept_counts_from_nesterov_with_as_many_learners():
     form, results = STUDIES["flattening"], {}
-    gains = {("isoloco", 128): 0.2, ("isoloco", 2): 0.02, ("isoloco-whole", 128): 0.15}
+    gains = {("isoloco", 128): 0.2, ("isoloco", 2): 0.02, ("isoloco-wide", 128): 0.15}
     for run in runs_left(form, {}):
         gain = gains.get((value_of(run, "outer_optimizer"), value_of(run, "outer_tile")), 0.0)
         results[run] = Trained(loss=run.learners - gain, num_tokens=1, cpu_s=1.0, merges=50.0)
     text = optimizer_markdown(form, survey(form, results)[0])
-    assert text.count("isoloco-whole | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
+    assert text.count("isoloco-wide | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
     assert text.count("tiles | Newton-Schulz on whole matrices | 10 |") == 2
 
 

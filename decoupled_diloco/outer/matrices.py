@@ -74,9 +74,16 @@ class MatrixWork(NamedTuple):
 
 
 def of_vocabulary(layout: Layout) -> set[str]:
-    """Names the embeddings, and the tensors that may be output layers, judging by their shape."""
-    sizes = {x.shape[0] for x in layout.tensors if x.role is Role.EMBEDDING and x.shape}
-    longest = max((max(x.shape) for x in layout.tensors if len(x.shape) == 2), default=0)
+    """Names the embeddings, and the output layer, which has a side as long as the vocabulary."""
+    shapes = {x.name: x.shape for x in layout.tensors if len(x.shape) == 2}
+    embeddings = {x.name for x in layout.tensors if x.role is Role.EMBEDDING} & shapes.keys()
+    sizes = {shapes[name][0] for name in embeddings}
+    longest = max(map(max, shapes.values()), default=0)
     if longest >= _LARGE_VOCABULARY:
         sizes.add(longest)
-    return {x.name for x in layout.tensors if sizes.intersection(x.shape)}
+    found = set(embeddings)
+    for size in sizes:
+        names = {name for name, shape in shapes.items() if size in shape} - embeddings
+        # If many have it, it is also a width of the numbered layers. Sparing those costs loss.
+        found |= {x for x in names if len(names) <= 2 or not any(map(str.isdigit, x.split(".")))}
+    return found

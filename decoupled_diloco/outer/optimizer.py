@@ -110,15 +110,12 @@ class OuterOptimizer:
     extra_state: ClassVar[tuple[str, ...]] = ()
     """The names of the fp32 vectors that `step` keeps beside the momentum."""
     vocabulary_warm_up: ClassVar[int] = 0
-    """The first merges, in which `merged` sees the embeddings as vectors. `matrix` then sees no
-    tensor that has a side as long as the vocabulary."""
+    """The first merges, in which `merged` sees the embeddings as vectors. `matrix` then sees
+    neither the embeddings nor the output layer."""
     work_vectors: ClassVar[int] = 1
     """For the planner: the fp32 copies of a fragment that its hooks make in a round."""
     cpu_ns: ClassVar[float] = 0.0
     """For the planner: its CPU time per parameter beyond Nesterov, as in `make bench-outer`."""
-    matrix_ns: ClassVar[float] = 0.0
-    """For the planner: the CPU time of `matrix` per parameter, in a model of width 4,096. It is
-    taken to grow with the width, and to spread over the kernels' threads."""
     released_log_key: ClassVar[str | None] = None
     """The key under which earlier releases log its `numbers`. A new optimizer has none."""
 
@@ -161,6 +158,11 @@ class OuterOptimizer:
         Shards exchange the parts of a matrix that lies across their ranges. For results that are
         the same on every machine, use the products in `decoupled_diloco.kernels.linalg`.
         """
+
+    @classmethod
+    def matrix_ns(cls, width: int) -> float:
+        """For the planner: the CPU time of `matrix` per element, at a shorter side of ``width``."""
+        return 0.0
 
     def numbers(self, count: int, pushes: Sequence[tuple[float, int]]) -> Mapping[str, float]:
         """Returns a few finite numbers for `step`, such as a bias correction.

@@ -1,4 +1,4 @@
-"""Sizes the hub's work on whole matrices, for outer optimizers such as ``isoloco-whole``."""
+"""Sizes the hub's work on whole matrices, for outer optimizers such as ``isoloco-wide``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 from synchronizer_server.capacity import costs
 
-_PARAMS_AT_MEASURED_WIDTH: Final = 8e9
 _LONGER_SIDE: Final = 4
 """Of the largest matrix, in widths."""
 _COPIES: Final = 4
@@ -40,7 +39,7 @@ class MatrixLoad:
 
 def usual_width(params: float) -> int:
     """Returns the width of a dense transformer: 2,048 at 1B, 4,096 at 8B and 8,192 at 64B."""
-    return math.ceil(costs.MEASURED_WIDTH * math.cbrt(params / _PARAMS_AT_MEASURED_WIDTH))
+    return math.ceil(2048 * math.cbrt(params / 1e9))
 
 
 def size_matrices(model: FleetModel, run: RunSettings, width: int, num_shards: int) -> MatrixLoad:

@@ -19,7 +19,7 @@ from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
-from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
+from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -378,7 +378,7 @@ class Oracle:
         num_fragments = self._layout.num_fragments
         settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
         is_early = global_step <= 3 * num_fragments
-        if settings.outer_optimizer == "isoloco-whole":
+        if settings.outer_optimizer == "isoloco-wide":
             matrices = matrices_in(spec.pieces, of_vocabulary(self._layout) if is_early else ())
             MatrixWork(list(matrices), flatten).apply(vector := merged.dense())
             return Sum(vector)

@@ -26,7 +26,6 @@ SPARE_BYTES: Final = 1.0
 
 MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
-MEASURED_WIDTH: Final = 4096
 CPU_NS: Final = {"bf16": 28.4, "int4": 15.6}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
@@ -106,7 +105,7 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
 
 def matrix_ns(run: RunSettings, width: int) -> float:
     """Returns the CPU time of `OuterOptimizer.matrix` in a full sync, which `cpu_ns` leaves out."""
-    return OuterOptimizer.named(run.outer_optimizer).matrix_ns * width / MEASURED_WIDTH
+    return OuterOptimizer.named(run.outer_optimizer).matrix_ns(width)
 
 
 def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:

@@ -28,7 +28,7 @@ def warn_of_narrow_tiles(layout: Layout, run: RunSettings) -> None:
     if (share := missed / layout.num_parameters) > 1 / 2:
         logger.warning(
             "isoloco gains little over nesterov here, because %.0f %% of the parameters lie in "
-            "stacked matrices, or in matrices far larger than its tiles; use isoloco-whole, whose "
+            "stacked matrices, or in matrices far larger than its tiles; use isoloco-wide, whose "
             "cores `diloco plan` counts",
             100 * share,
         )

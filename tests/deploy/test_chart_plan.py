@@ -71,7 +71,7 @@ def memory_of(resources: list[dict], name: str) -> float:
     return quantity(limit)
 
 
-@pytest.mark.parametrize("optimizer", ["nesterov", "isoloco", "isoloco-whole"])
+@pytest.mark.parametrize("optimizer", ["nesterov", "isoloco", "isoloco-wide"])
 def test_the_values_carry_8b_on_two_sites_of_two_nodes(plan, optimizer):
     printed = plan(f"{TEAM} --outer-optimizer {optimizer} --json")
     assert "warning" not in printed.err

@@ -46,7 +46,7 @@ def test_no_invariant_is_broken_by_drawn_faults(seeds):
 @pytest.mark.parametrize("has_relays", [False, pytest.param(True, marks=RELEASE)])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 16), marks=RELEASE)])
 def test_matrices_that_lie_across_shards_are_flattened_whole_under_faults(seeds, has_relays):
-    check_seeds(seeds, has_relays=has_relays, outer_optimizer="isoloco-whole")
+    check_seeds(seeds, has_relays=has_relays, outer_optimizer="isoloco-wide")
 
 
 @pytest.mark.parametrize("seeds", [(), pytest.param(range(12), marks=RELEASE)])

@@ -182,11 +182,11 @@ def test_the_plan_counts_the_work_on_whole_matrices_by_their_width(diloco) -> No
     def sizing(flags):
         return json.loads(diloco(f"{SIZED} --params 8B --step 4 {flags} --json"))["sizing"]
 
-    plain, whole = sizing(""), sizing("--outer-optimizer isoloco-whole")
-    experts = sizing("--outer-optimizer isoloco-whole --width 1024")
+    plain, whole = sizing(""), sizing("--outer-optimizer isoloco-wide")
+    experts = sizing("--outer-optimizer isoloco-wide --width 1024")
     load = whole["matrices"]
     assert (load["width"], whole["sync_s"]) == (4096, 96)
-    assert 0 < load["busy_cores"] == 4 * experts["matrices"]["busy_cores"] <= 24
+    assert 0 < load["busy_cores"] == 2 * experts["matrices"]["busy_cores"] <= 24
     assert 0 < load["round_s"] <= 4
     assert whole["total"]["cores"] - plain["total"]["cores"] >= load["busy_cores"]
     assert whole["shard"]["memory_bytes"] - plain["shard"]["memory_bytes"] > 4 * 4096 * 14336

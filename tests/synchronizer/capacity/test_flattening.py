@@ -20,20 +20,20 @@ def model(optimizer, shape):
         ("isoloco", (8, 32, 64), True),
         ("isoloco", (2048, 512), False),
         ("isoloco", (512, 512, 3), False),
-        ("isoloco-whole", (4096, 4096), False),
+        ("isoloco-wide", (4096, 4096), False),
     ],
 )
 def test_tiles_that_miss_most_of_the_model(caplog, optimizer, shape, warns):
     flattening.warn_of_narrow_tiles(*model(optimizer, shape))
-    assert ("use isoloco-whole" in caplog.text) == warns
+    assert ("use isoloco-wide" in caplog.text) == warns
 
 
 @pytest.mark.parametrize(
     ("optimizer", "width", "has_threads", "warns"),
     [
-        ("isoloco-whole", 4096, False, True),
-        ("isoloco-whole", 4096, True, False),
-        ("isoloco-whole", 1024, False, False),
+        ("isoloco-wide", 4096, False, True),
+        ("isoloco-wide", 4096, True, False),
+        ("isoloco-wide", 1024, False, False),
         ("nesterov", 4096, False, False),
     ],
 )

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 RUNS = {
     "heloco": {"outer_optimizer": "heloco", "codec_down": "int8/32"},
     "isoloco": {"outer_optimizer": "isoloco", "outer_tile": 24},
-    "isoloco-whole": {"outer_optimizer": "isoloco-whole"},
+    "isoloco-wide": {"outer_optimizer": "isoloco-wide"},
     "cgad": outer_settings("cgad"),
     "sgd on averages": {"outer_optimizer": "sgd", "merge": "average", "codec_up": "fp32"},
     "rows": {"granularity": "row", "codec_up": "e3m0", "codec_down": "fp32"},

@@ -1,4 +1,4 @@
-"""The flattening of whole matrices: its mathematics, and the tensors that it covers."""
+"""The flattening for wide models: its mathematics, and the tensors that it covers."""
 
 import numpy as np
 import pytest
@@ -6,7 +6,7 @@ import pytest
 from decoupled_diloco.kernels import backend, linalg, reference, use_threads
 from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
 from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in, of_vocabulary
-from decoupled_diloco.outer.optimizers.isoloco_whole import flatten
+from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
@@ -40,6 +40,13 @@ def test_singular_values_even_out_and_vectors_and_norm_stay(shape, scale):
     assert np.linalg.cond(np.float64(flattened(matrix))) < 2
 
 
+@pytest.mark.parametrize(("shape", "axis"), [((17, 40), 0), ((40, 17), 1)])
+def test_a_longer_side_than_the_limit_is_cut_into_even_bands(monkeypatch, shape, axis):
+    monkeypatch.setattr("decoupled_diloco.outer.optimizers.isoloco_wide.MAX_SIDE", 8)
+    bands = np.split(normal(*shape), [6, 12], axis)
+    assert error(flattened(normal(*shape)), np.concatenate([by_svd(x) for x in bands], axis)) < 2e-3
+
+
 @pytest.mark.parametrize("shape", [(2, 100_000), (600, 600)])
 def test_rounding_errors_of_a_matrix_of_rank_one_do_not_grow(shape):
     matrix = normal(shape[0], 1).repeat(shape[1], axis=1)
@@ -52,7 +59,7 @@ def test_matrix_without_a_usable_norm_stays(value):
 
 
 def test_a_matrix_without_an_inverse_keeps_its_direction(monkeypatch, caplog):
-    monkeypatch.setattr("decoupled_diloco.outer.optimizers.isoloco_whole.SHIFT", -9)
+    monkeypatch.setattr("decoupled_diloco.outer.optimizers.isoloco_wide.SHIFT", -9)
     assert error(flattened(normal(3, 4)), normal(3, 4)) < 1e-3
     assert "without flattening" in caplog.text
 
@@ -107,10 +114,21 @@ def test_a_large_vocabulary_is_found_without_any_known_embedding():
     assert of_vocabulary(layout_in(RunSettings(strategy="balanced"), tensors)) == {"a", "b"}
 
 
+def test_layers_as_wide_as_an_embedding_is_long_are_not_spared():
+    embeddings = {"bytes": (256, 64), "positions": (64, 64)}
+    shapes = embeddings | {f"layers.{i}.up": (256, 64) for i in range(3)} | {"out": (256, 64)}
+    roles = dict.fromkeys(shapes, Role.BODY) | dict.fromkeys(embeddings, Role.EMBEDDING)
+    tensors = [
+        TensorSpec(name=k, shape=v, dtype="float32", role=roles[k]) for k, v in shapes.items()
+    ]
+    layout = layout_in(RunSettings(strategy="balanced"), tensors)
+    assert of_vocabulary(layout) == {*embeddings, "out"}
+
+
 @pytest.mark.parametrize(("merge", "spared"), [(3, {"a", "b", "c"}), (4, set())])
 def test_the_first_merges_spare_an_output_layer_of_any_name(merge, spared):
     run = RunSettings(
-        outer_optimizer="isoloco-whole", strategy="balanced", num_fragments=2, overlap=1
+        outer_optimizer="isoloco-wide", strategy="balanced", num_fragments=2, overlap=1
     )
     shapes = {"a": (50, 16), "b": (50, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
     roles = dict.fromkeys(shapes, Role.BODY) | {"a": Role.EMBEDDING}

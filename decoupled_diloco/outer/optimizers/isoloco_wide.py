@@ -1,7 +1,7 @@
-"""IsoLoCo (arXiv 2607.03011) on whole matrices, at a cost that CPUs can bear.
+"""IsoLoCo (arXiv 2607.03011) for wide models, at a cost that CPUs can bear.
 
 Newton and Schulz's iteration takes fifteen products of the matrix's size. One step of a rational
-iteration, such as Halley's, flattens nearly as well with two products and an inverse. It maps each
+iteration, such as Halley's, flattens as well with two products and an inverse. It maps each
 singular value x, in units of their root mean square, to ``x / (x^2 + SHIFT) + SLOPE * x``.
 """
 
@@ -23,14 +23,22 @@ SHIFT: Final = 1 / 4
 SLOPE: Final = 1 / 8
 """With these, singular values from 0.2 to 10 end between 0.69 and 1.35."""
 
+MAX_SIDE: Final = 2048
+"""A matrix whose shorter side is longer is flattened in bands. That bounds the cost per element."""
+_NS_AT_MAX_SIDE: Final = 170.0
 
-class IsolocoWhole(OuterOptimizer):
+
+class IsolocoWide(OuterOptimizer):
     """Flattens each matrix of the merged gradient, and then steps as Nesterov does."""
 
     defaults = Isoloco.defaults
     vocabulary_warm_up = Isoloco.vocabulary_warm_up
     work_vectors = 2
-    matrix_ns = 230.0
+
+    @classmethod
+    def matrix_ns(cls, width: int) -> float:
+        """See `OuterOptimizer`."""
+        return _NS_AT_MAX_SIDE * min(width / MAX_SIDE, 1.0)
 
     def matrix(self, gradient: Floats) -> None:
         """See `OuterOptimizer`."""
@@ -38,10 +46,17 @@ class IsolocoWhole(OuterOptimizer):
 
 
 def flatten(matrix: Floats) -> None:
-    """Evens out the singular values of fp32 [m, n] in place, and keeps its norm.
+    """Evens out the singular values of fp32 [m, n] in place.
 
-    A matrix that is zero or not finite stays as it is.
+    Each band keeps its own norm. One that is zero or not finite stays as it is.
     """
+    rows, columns = matrix.shape
+    num_bands = math.ceil(min(rows, columns) / MAX_SIDE)
+    for band in np.array_split(matrix, num_bands, axis=0 if rows <= columns else 1):
+        _flatten_band(band)
+
+
+def _flatten_band(matrix: Floats) -> None:
     norm = linalg.norm(matrix)
     if not MIN_NORM <= norm <= 1 / MIN_NORM:
         return
