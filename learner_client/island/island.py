@@ -303,6 +303,8 @@ class Island(Participant):
         steps, requests, notes, warnings, samples = zip(*rows, strict=True)
         if message := self._parameters.replicas.judge(samples):
             self._root.warn(Reason.STATE_NOT_MERGED, message)
+        if self._parameters.replicas.is_undecided:
+            self._root.exchange.withhold_step()
         for rank, (starts, places) in enumerate(notes):
             self._notes[rank] = Note(starts or self._notes[rank].starts, places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.

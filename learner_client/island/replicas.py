@@ -180,6 +180,11 @@ class ReplicaCheck:
                 self._follow()
         return warning
 
+    @property
+    def is_undecided(self) -> bool:
+        """Whether this step has new suspects, so that the next one may refuse the model."""
+        return bool(self._suspects) and self._suspected_at == self._num_steps <= _STRICT_STEPS
+
     def _follow(self) -> None:
         """Has the next step compared too, with the weights that it uses."""
         self._followed_step = self._num_steps + 1

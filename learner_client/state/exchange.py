@@ -94,6 +94,7 @@ class Exchange:
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
         self._is_void = False
+        self._withheld_step = -1
         self.data = LeasedData(
             is_over=self._is_over,
             failure=lambda: self.failure,
@@ -386,10 +387,15 @@ class Exchange:
             self._bases[update.fragment] = update.vector
             self.core.applied(update.fragment, update.version)
 
+    def withhold_step(self) -> None:
+        """Makes no copies of the step that is about to be counted. A later push has its work."""
+        with self._lock:
+            self._withheld_step = self.core.local_step + 1
+
     def to_copy(self) -> list[Capture]:
         """Returns the copies to make now, with buffers, and drops those that are no longer due."""
         with self._lock:
-            due = self.core.to_copy()
+            due = () if self.core.local_step == self._withheld_step else self.core.to_copy()
             for fragment in self._captures.keys() - set(self.core.due.now()):
                 self._drop_capture(fragment)
             return [self._blank(fragment) for fragment in due]

@@ -238,6 +238,14 @@ async def test_plain_tensors_of_one_name_must_be_replicas(jobs, which, expected)
     assert expected == "trains" or "placement=" in found
 
 
+@pytest.mark.parametrize(
+    ("which", "expected"), [("experts", [False]), ("local SGD", [False, True])]
+)
+async def test_nothing_is_pushed_while_the_replicas_may_be_refused(jobs, tmp_path, which, expected):
+    async with running(tmp_path, 0, alone()) as replica:
+        assert (await jobs()(cases.copies_by_step, which, replica.address))[0] == expected
+
+
 @pytest.mark.parametrize("name", ["blocks", "memories"])
 async def test_a_models_own_attributes_are_not_taken_for_placements(jobs, name):
     assert await jobs()(cases.step_with_attribute, name) == [[x, 4] for x in range(4)]

@@ -29,6 +29,7 @@ from learner_client.model.parts import module_of
 from learner_client.model.tensors import local_tensor
 from learner_client.model.views import box_of
 from learner_client.session import Session
+from learner_client.state.exchange import Exchange
 from learner_client.sync.lane import Lane
 from learner_client.sync.routes import Routes
 from learner_client.transport.grpc import GrpcTransport
@@ -369,6 +370,22 @@ def replicas(which: str) -> str:
             return f"step {step}: {error.message}"
         warnings = island._ranks.share([x.args[1] for x in warn.call_args_list])[0]
     return f"warns: {warnings[0]}" if warnings else "trains"
+
+
+def copies_by_step(which: str, address: str) -> list[bool]:
+    """Returns for each step, until any error, whether rank 0 has offered a copy for a push."""
+    model, train_step = placed_models.REPLICAS[which]()
+    found = []
+    with (
+        mock.patch.object(Exchange, "offer_copy") as offer,
+        contextlib.suppress(DilocoError),
+        Island(model, address=address, learner_id="a") as island,
+    ):
+        for step in (1, 2):
+            train_step(step)
+            island.step(num_tokens=1)
+            found.append(offer.called)
+    return found
 
 
 def step_with_attribute(name: str) -> list[int]:
