@@ -1,6 +1,7 @@
 """Runs a user's script for an hour under random faults, beside an undisturbed twin.
 
-Each fleet is a `diloco run` with an island, a single process, two shards, a standby and snapshots.
+Each fleet is a `diloco run` with two unequal sites and their relays, two shards, a standby and
+snapshots.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from diloco_fleet.run_files import RunFiles, read_fleet
 from learner_client import load_published
 
 FLAGS: Final = (
-    *("--learners=2", "--standby", "--shards=2", "--snapshot-every=50", "--pace=0.2"),
+    *("--learners=3", "--sites=2", "--standby", "--shards=2", "--snapshot-every=50"),
     *("--num-fragments=4", "--sync-interval=16", "--strategy=balanced", "--device=cpu"),
-    "--global-steps=0",
+    *("--global-steps=0", "--pace=0.3", "--outer-optimizer=isoloco-wide"),
 )
 _SAMPLE_S: Final = 5.0
 _SAMPLES_PER_EVALUATION: Final = 4

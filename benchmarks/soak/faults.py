@@ -9,7 +9,7 @@ from decoupled_diloco.config.fields import toml_value
 
 _TARGETS: Final = (
     *("learner-0", "learner-1", "the leader", "the follower"),
-    *("a shard of the leader", "a shard of the follower", "redis"),
+    *("a shard of the leader", "a shard of the follower", "redis", "learner-2", "relay-0"),
 )
 FAULTS: Final[tuple[dict[str, object], ...]] = (
     *({"fault": kind, "who": who} for kind in ("kill", "restart") for who in _TARGETS),

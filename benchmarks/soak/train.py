@@ -1,6 +1,7 @@
 """A user's script that predicts the next byte of Python's standard library.
 
 Under `diloco run`, learner-0 becomes an FSDP2 island of two ranks, and the others are processes.
+learner-2, which is a site by itself, trains at half the speed.
 """
 
 from __future__ import annotations
@@ -78,6 +79,8 @@ def main() -> None:
         torchrun = "-m", "torch.distributed.run", "--nproc-per-node=2"
         os.execv(sys.executable, [sys.executable, *torchrun, __file__])
     else:
+        if os.environ["DILOCO_LEARNER_ID"] == "learner-2":
+            os.environ["DILOCO_SLOW"] = "0.5"
         train(Model(), Learner, BATCH)
 
 
