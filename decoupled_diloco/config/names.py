@@ -31,7 +31,7 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "finish_s", "gpus_per_learner", "held_out_data", "integration", "max_bad_fraction",
         "max_restarts", "owners", "pace", "port", "recover", "redis", "restart", "restart_wait_s",
         "shards", "sites", "slow_learner", "snapshots", "standby", "step_timeout_s",
-        "stop_timeout_s", "tape", "text_field", "token_dtype", "tracker",
+        "stop_timeout_s", "tape", "text_field", "threads", "token_dtype", "tracker",
     ),
     "synchronizer": (
         "address", "advertise", "checkpoint_every", "denied_file", "drain_s", "durability",

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 from synchronizer_server.capacity import costs
@@ -44,7 +45,7 @@ def usual_width(params: float) -> int:
 
 def size_matrices(model: FleetModel, run: RunSettings, width: int, num_shards: int) -> MatrixLoad:
     """Provides threads for twice the average load, and for the busiest shard to keep up."""
-    if not (element_s := 1e-9 * costs.matrix_ns(run, width)):
+    if not (element_s := 1e-9 * OuterOptimizer.named(run.outer_optimizer).matrix_ns(width)):
         return MatrixLoad()
     period_s = run.sync_interval * model.step / run.num_fragments
     fragment = model.params / run.num_fragments

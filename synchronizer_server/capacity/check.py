@@ -19,7 +19,7 @@ from decoupled_diloco.layout import MAX_SHARDS, Layout, ranges_of
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity import costs
-from synchronizer_server.capacity.flattening import warn_of_narrow_tiles, warn_of_one_thread
+from synchronizer_server.merge.flattening import warn_of_narrow_tiles, warn_of_one_thread
 from synchronizer_server.settings import ServerSettings
 from synchronizer_server.shards.links import ShardView
 from synchronizer_server.shards.norms import check_norms_fit

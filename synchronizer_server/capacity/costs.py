@@ -97,15 +97,10 @@ def cpu_ns(run: RunSettings, *, has_standby: bool = False) -> float:
     """Returns the leading replica's CPU time for a full sync.
 
     It lies on the line through the two measurements, as a function of the bytes that are moved.
-    The outer optimizer's own time comes on top.
+    The outer optimizer's own time comes on top, without its `OuterOptimizer.matrix_ns`.
     """
     moved = _moved_bytes(run) + has_standby * entry_bytes(run)
     return _moving_ns(moved) + OuterOptimizer.named(run.outer_optimizer).cpu_ns
-
-
-def matrix_ns(run: RunSettings, width: int) -> float:
-    """Returns the CPU time of `OuterOptimizer.matrix` in a full sync, which `cpu_ns` leaves out."""
-    return OuterOptimizer.named(run.outer_optimizer).matrix_ns(width)
 
 
 def relay_cpu_ns(run: RunSettings, num_learners: int) -> float:

@@ -33,8 +33,8 @@ from decoupled_diloco.v1 import shard_pb2_grpc, types_pb2
 from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
-from synchronizer_server.capacity.flattening import warn_of_one_thread
 from synchronizer_server.fragments.updates import Update
+from synchronizer_server.merge.flattening import warn_of_one_thread
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run

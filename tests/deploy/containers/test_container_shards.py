@@ -32,8 +32,14 @@ class ShardedFleet(ComposeFleet):
 
 @pytest.fixture(scope="module")
 def sharded(tmp_path_factory: pytest.TempPathFactory) -> ShardedFleet:
-    """Replaces the fleet before. Most fragments are large enough to lie on both shards."""
-    fleet = ShardedFleet(**SETTINGS, DILOCO_PRESET="mini", DILOCO_NUM_FRAGMENTS=4, MAX_LEARNERS=2)
+    """Replaces the fleet before. Most fragments lie on both shards, which exchange matrices."""
+    fleet = ShardedFleet(
+        **SETTINGS,
+        DILOCO_PRESET="mini",
+        DILOCO_NUM_FRAGMENTS=4,
+        DILOCO_OUTER_OPTIMIZER="isoloco-wide",
+        MAX_LEARNERS=2,
+    )
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")
     fleet.compose(*UP)
     fleet.act_as_operator(tmp_path_factory.mktemp("operator"))

@@ -4,7 +4,7 @@ import pytest
 
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
-from synchronizer_server.capacity import flattening
+from synchronizer_server.merge import flattening
 
 
 def model(optimizer, shape):

@@ -7,10 +7,10 @@ from typing import Final
 
 from decoupled_diloco.kernels.backend import has_threads
 from decoupled_diloco.layout import Layout, Piece
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.outer.matrices import matrices_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
-from synchronizer_server.capacity import costs
 
 logger = logging.getLogger(__name__)
 
@@ -42,10 +42,9 @@ def _is_missed(piece: Piece, side: int) -> bool:
 
 def warn_of_one_thread(layout: Layout, run: RunSettings, num_shards: int) -> None:
     """Warns if the work on matrices would take long in a process that has the default threads."""
+    cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
     matrices = (x for fragment in layout.fragments for x in matrices_in(fragment.pieces))
-    sync_ns = sum(
-        x.rows * x.columns * costs.matrix_ns(run, min(x.rows, x.columns)) for x in matrices
-    )
+    sync_ns = sum(x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices)
     round_s = 1e-9 * sync_ns / layout.num_fragments / num_shards
     if round_s > _LONG_ROUND_S and not has_threads():
         logger.warning(
