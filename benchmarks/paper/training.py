@@ -23,6 +23,7 @@ from benchmarks.paper.variants import (
     RelayedTape,
     decayed_residual,
     late_updates,
+    narrower_bands,
     with_outer_decay,
 )
 from decoupled_diloco.layout import Layout, layout_in
@@ -50,13 +51,14 @@ from synchronizer_server.tape.synthetic import SyntheticTape
 Weights = dict[str, Tensor]
 
 MODELS: Final = ("mlp", "transformer")
-WIDE, ONE_LAYER, MILLION = "tiny-wide", "one-layer", "million"
+WIDE, ONE_LAYER, WIDE_LAYER, MILLION = "tiny-wide", "one-layer", "wide-layer", "million"
 SHAPES: Final[dict[str, dict[str, Any]]] = {
     WIDE: {"intermediate_size": 288},
     ONE_LAYER: {"num_layers": 1, "hidden_size": 128, "num_heads": 4, "intermediate_size": 256},
+    WIDE_LAYER: {"num_layers": 1, "hidden_size": 512, "num_heads": 16, "intermediate_size": 1024},
     MILLION: {"num_layers": 4, "hidden_size": 160, "num_heads": 5, "intermediate_size": 320},
 }
-"""Changes to the preset ``tiny``, which give it 504,672, 196,992 and 1,066,400 parameters."""
+"""Changes to the preset ``tiny``, which give it 505k, 197k, 2.75M and 1.07M parameters."""
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
@@ -82,6 +84,7 @@ class Trial:
         lag_s: see `late_updates`.
         sites: see `RelayedTape`; 0 has no relays.
         residual_decay: see `decayed_residual`.
+        band: see `narrower_bands`.
         seed: of initialisation, order of the data and all that befalls the fleet.
     """
 
@@ -97,6 +100,7 @@ class Trial:
     lag_s: float = 0.0
     sites: int = 0
     residual_decay: float = 1.0
+    band: int = 0
     seed: int = 0
     fleet: FleetModel = _FLEET
     run: RunSettings = _RUN
@@ -181,7 +185,11 @@ def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained
         step, count = merged.global_step, layout.num_fragments
         ages.extend(merges_between(x.base_step, step, count) for x in merged.contributions)
 
-    with tempfile.TemporaryDirectory() as folder, decayed_residual(trial.residual_decay):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        decayed_residual(trial.residual_decay),
+        narrower_bands(trial.band),
+    ):
         recorder.write(path := Path(folder) / "trial.tape")
         result = replay(
             Tape(path),

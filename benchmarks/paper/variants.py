@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from decoupled_diloco.outer import FragmentState, OuterStep
+from decoupled_diloco.outer.optimizers import isoloco_wide
 from decoupled_diloco.outer.step import Stepped
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.tape_pb2 import TapeContribution, TapeRound
@@ -48,6 +49,11 @@ def decayed_residual(factor: float) -> AbstractContextManager[object]:
         return apply(step, state)
 
     return nullcontext() if factor == 1 else patch.object(OuterStep, "apply", decayed)
+
+
+def narrower_bands(side: int) -> AbstractContextManager[object]:
+    """Within it, ``isoloco-wide`` has bands of at most ``side``; 0 changes nothing."""
+    return patch.object(isoloco_wide, "MAX_SIDE", side) if side else nullcontext()
 
 
 class RelayedTape(SyntheticTape):

@@ -9,7 +9,7 @@ from typing import Final
 
 import torch
 
-from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, WIDE
+from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, WIDE, WIDE_LAYER
 from benchmarks.quality.runs import DENSE, FINE_TUNED, MOE, VISION
 from learner_client.train.corpus import Corpus, open_corpus, write_corpus
 from learner_client.train.image_corpus import write_image_corpus
@@ -68,4 +68,4 @@ def write_pinned_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corp
     text = _long_text(sources or torch_files("*.py", *_TORCH_PACKAGES), folder / ONE_LAYER)
     headers = torch_files("*.h", "include/c10/core", "include/c10/util")
     other = write_text(headers, folder / FINE_TUNED, 0.05)
-    return {ONE_LAYER: text, MILLION: text, FINE_TUNED: other}
+    return {ONE_LAYER: text, WIDE_LAYER: text, MILLION: text, FINE_TUNED: other}

@@ -7,7 +7,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from benchmarks.quality.cells import Measured
-from benchmarks.quality.optimizers import SEEDS, Contender, Contest, Pairs
+from benchmarks.quality.optimizers import Contender, Contest, Pairs
 from benchmarks.quality.report import finite_spread, table_of
 from benchmarks.quality.search import BETA1, MUON, OUTER_MOMENTUM, OUTER_RATE, value_of
 
@@ -75,7 +75,7 @@ def optimizer_markdown(contest: Contest, complete: Complete) -> str:
     """Returns every table that has a line."""
     parts = [
         f"{len(complete)} of {len(contest.cells())} cells. Held-out nats per byte; mean and "
-        f"standard deviation over seeds {', '.join(map(str, SEEDS))}. Searches use seed 0.",
+        f"standard deviation over seeds {', '.join(map(str, contest.seeds))}. Searches use seed 0.",
     ]
     if lines := list(_gains_kept(contest.gains, complete)):
         parts += ["## Gain over the baseline", table_of(lines)]

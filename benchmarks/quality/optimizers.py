@@ -88,6 +88,7 @@ class Contest:
     contenders: Sequence[Contender]
     pairs: Mapping[str, Pairs] = field(default_factory=dict)
     gains: Pairs = ()
+    seeds: tuple[int, ...] = SEEDS
 
     def cells(self) -> Sequence[Contender]:
         """See `Suite`."""
@@ -96,8 +97,8 @@ class Contest:
     def measure(self, cell: Contender, results: Results) -> Measured:
         """See `Suite`."""
         pair = cell.tuned(results), cell.baseline.tuned(results)
-        found = results_of((replace(x, seed=seed) for x in pair for seed in SEEDS), results)
-        return Measured(pair[0], found[: len(SEEDS)], found[len(SEEDS) :])
+        found = results_of((replace(x, seed=seed) for x in pair for seed in self.seeds), results)
+        return Measured(pair[0], found[: len(self.seeds)], found[len(self.seeds) :])
 
 
 def _adamw(table: str, model: str, horizon: int, rate: float, *searches: str) -> Contender:

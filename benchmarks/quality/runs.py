@@ -17,6 +17,7 @@ from benchmarks.paper.training import (
     ONE_LAYER,
     SEQUENCE_LENGTH,
     WIDE,
+    WIDE_LAYER,
     Trained,
     Trial,
     Weights,
@@ -47,6 +48,7 @@ _FUSED_STEP_S: Final = {
     WIDE: (1e-3, 30e-6),
     ONE_LAYER: (4e-4, 12e-6),
     FINE_TUNED: (4e-4, 12e-6),
+    WIDE_LAYER: (5e-3, 160e-6),
     MILLION: (2e-3, 60e-6),
 }
 """The same for `FusedTrainee`."""
@@ -80,6 +82,7 @@ class Run:
     momentum_reset: bool = False
     sites: int = 0
     halves_residual: bool = False
+    band: int = 0
     changes: tuple[tuple[str, object], ...] = ()
     inner: tuple[tuple[str, object], ...] = ()
     seed: int = 0
@@ -102,6 +105,7 @@ class Run:
             momentum_reset=self.momentum_reset,
             sites=self.sites,
             residual_decay=0.5 if self.halves_residual else 1.0,
+            band=self.band,
             seed=self.seed,
         ).with_run(**usual | dict(self.changes))
         if self.crashes:

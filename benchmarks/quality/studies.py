@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from benchmarks.paper.training import MILLION, ONE_LAYER, SHAPES
+from benchmarks.paper.training import MILLION, ONE_LAYER, SHAPES, WIDE_LAYER
 from benchmarks.quality.cells import INT4, Changes
 from benchmarks.quality.optimizers import Contender, Contest
 from benchmarks.quality.runs import FINE_TUNED, Run
 from benchmarks.quality.search import BETA1, RATE, with_values
+from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
 from decoupled_diloco.settings import RunSettings
 
-NESTEROV, WHOLE = "nesterov", "isoloco-whole"
+NESTEROV, ISOLOCO_WIDE = "nesterov", "isoloco-wide"
+_BANDS, _TILES = "isoloco-wide with 8B's bands", "isoloco with 8B's tiles"
 _BATCH: Final = 512
 
 
@@ -34,37 +36,61 @@ def _one_job(table: str, model: str, steps: int, rate: float) -> Contender:
     return Contender(table, "AdamW data-parallel", run, {BETA1: 0.8}, (RATE, BETA1))
 
 
+def _as_at_8b(model: str, outer: str) -> dict[str, object]:
+    """An optimizer whose tiles or bands cover the share of a matrix that they do at width 4,096."""
+    width = SHAPES[model]["hidden_size"]
+    if outer == ISOLOCO_WIDE:
+        return _outer(outer) | {"band": width * MAX_SIDE // 4096}
+    return _outer(outer) | {"outer_tile": width * RunSettings().outer_tile // 4096}
+
+
+def _nesterov(model: str, learners: int, syncs: int, rate: float) -> Contender:
+    run = Run(model=model, steps=24 * syncs, batch=_BATCH)
+    table = f"Width {SHAPES[model]['hidden_size']}, {learners} learners, {syncs} syncs"
+    return Contender(
+        table, NESTEROV, with_values(run, _fleet(model, learners, NESTEROV, rate)), searches=(RATE,)
+    )
+
+
 def _flattening() -> Contest:
-    width, gains = SHAPES[ONE_LAYER]["hidden_size"], []
-    cells: list[Contender] = []
+    cells, gains = [], []
+    one_tile = _outer("isoloco") | {"outer_tile": SHAPES[ONE_LAYER]["hidden_size"]}
     for learners in (2, 4):
-        run = Run(model=ONE_LAYER, steps=1200, batch=_BATCH)
-        run = with_values(run, _fleet(ONE_LAYER, learners, NESTEROV, 0.00354))
-        plain = Contender(f"{learners} learners, 50 syncs", NESTEROV, run, searches=(RATE,))
-        values = _outer("isoloco") | {RATE: 0.00177}
-        exact = plain.vary("Newton-Schulz on whole matrices", values | {"outer_tile": width}, RATE)
-        tiles = plain.vary("isoloco with 8B's tiles", values | {"outer_tile": width // 64}, RATE)
-        whole = exact.vary(WHOLE, _outer(WHOLE))
-        cells += [plain, exact, whole, tiles]
-        gains += [(whole, exact), (tiles, exact)]
+        plain = _nesterov(ONE_LAYER, learners, 50, 0.00177)
+        whole = plain.vary("Newton-Schulz on whole matrices", one_tile, RATE)
+        bands = whole.vary(_BANDS, _as_at_8b(ONE_LAYER, ISOLOCO_WIDE))
+        tiles = plain.vary(_TILES, _as_at_8b(ONE_LAYER, "isoloco"), RATE, halves_rate=True)
+        cells += [plain, whole, bands, tiles]
+        gains += [(bands, whole), (tiles, whole)]
     return Contest(cells, gains=gains)
 
 
+def _width() -> Contest:
+    """The rates follow Nesterov's, in the ratios that `_flattening` finds for two learners."""
+    plain = _nesterov(WIDE_LAYER, 2, 25, 0.000625)
+    whole = plain.vary("isoloco-wide on whole matrices", _outer(ISOLOCO_WIDE))
+    bands = plain.vary(_BANDS, _as_at_8b(WIDE_LAYER, ISOLOCO_WIDE))
+    tiles = plain.vary(_TILES, _as_at_8b(WIDE_LAYER, "isoloco"), halves_rate=True)
+    return Contest([plain, whole, bands, tiles], gains=[(bands, whole), (tiles, whole)], seeds=(0,))
+
+
 def _guide() -> Iterator[Contender]:
+    bands = _as_at_8b(ONE_LAYER, ISOLOCO_WIDE)
     for table, model, steps, intervals in (
         ("Pre-training, 2,400 steps", ONE_LAYER, 2400, (24, 96)),
         ("Fine-tuning, 240 steps", FINE_TUNED, 240, (24,)),
     ):
         yield (job := _one_job(table, model, steps, 0.00177))
         for h in intervals:
-            for outer, rate in ((NESTEROV, 0.0025), (WHOLE, 0.00177)):
-                yield job.vary(f"H = {h}, {outer}", _fleet(model, 2, outer, rate, h), RATE)
+            fleet = _fleet(model, 2, NESTEROV, 0.00177, h)
+            yield job.vary(f"H = {h}, {NESTEROV}", fleet, RATE)
+            yield job.vary(f"H = {h}, {_BANDS}", {**fleet, **bands}, RATE)
 
 
 def _million() -> Contest:
     job = _one_job("1.07M parameters, 100 syncs", MILLION, 2400, 0.00125)
     cells, splits = [job], []
-    for outer, rate in ((NESTEROV, 0.00177), (WHOLE, 0.000884)):
+    for outer, rate in ((NESTEROV, 0.00177), (ISOLOCO_WIDE, 0.000884)):
         two = job.vary(f"M = 2, {outer}", _fleet(MILLION, 2, outer, rate), RATE)
         one = two.vary(f"M = 1, {outer}", {"learners": 1}, RATE)
         cells += [two, one]
@@ -75,5 +101,6 @@ def _million() -> Contest:
 STUDIES: Final = {
     "flattening": _flattening(),
     "guide": Contest(list(_guide())),
+    "width": _width(),
     "million": _million(),
 }
