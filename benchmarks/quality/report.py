@@ -38,6 +38,8 @@ Points = Mapping[int, Sequence[float]]
 
 def finite_spread(values: Sequence[float], digits: int) -> str:
     """Mean and standard deviation, unless a run has diverged."""
+    if len(values) == 1:
+        return f"{values[0]:.{digits}f}"
     return spread(values, digits) if all(map(math.isfinite, values)) else "diverged"
 
 

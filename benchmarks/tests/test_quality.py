@@ -130,7 +130,7 @@ def test_the_gain_that_is_kept_counts_from_nesterov_with_as_many_learners():
         gain = gains.get((value_of(run, "outer_optimizer"), value_of(run, "outer_tile")), 0.0)
         results[run] = Trained(loss=run.learners - gain, num_tokens=1, cpu_s=1.0, merges=50.0)
     text = optimizer_markdown(form, survey(form, results)[0])
-    assert text.count("isoloco-wide | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
+    assert text.count("bands | Newton-Schulz on whole matrices | 75 | 75, 75, 75 |") == 2
     assert text.count("tiles | Newton-Schulz on whole matrices | 10 |") == 2
 
 
@@ -161,8 +161,10 @@ def test_each_variant_that_is_tried_changes_the_model_and_not_its_tokens(tmp_pat
     run = Run(model=DENSE, steps=14, batch=32, learning_rate=0.01, learners=2)
     write_corpus_for(settings_for(run.trial(), run.steps), [__file__], data := tmp_path / "data")
     variants = ({}, {"outer_decay": True}, {"momentum_reset": True})
+    wide = (("outer_optimizer", "isoloco-wide"),)
+    variants += ({"changes": wide}, {"changes": wide, "band": 16})
     found = [perform(replace(run, **x), data) for x in variants]
-    assert len({x.loss for x in found}) == 3
+    assert len({x.loss for x in found}) == len(variants)
     assert {x.num_tokens for x in found} == {14 * 32}
 
 
