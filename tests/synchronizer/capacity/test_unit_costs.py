@@ -40,6 +40,12 @@ def test_cpu_of_an_outer_optimizer_is_as_recorded(name, row):
     assert OuterOptimizer.named(name).cpu_ns == pytest.approx(measured, rel=0.15), "update it"
 
 
+def test_cpu_of_flattening_is_as_recorded():
+    measured = median(json.loads((RESULTS / "flattening.json").read_text())["layer"])
+    planned = OuterOptimizer.named("isoloco-wide").matrix_ns(4096)
+    assert planned == pytest.approx(measured, rel=0.15), "update it"
+
+
 @pytest.mark.parametrize("codec", costs.CPU_NS)
 def test_memory_covers_the_recorded_peak_closely(codec):
     measured = 1e6 * recorded("leader's peak memory, MB", codec)
