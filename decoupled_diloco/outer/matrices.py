@@ -15,8 +15,10 @@ _MAX_ELEMENTS: Final = 1 << 26
 _MAX_ROWS_PER_COLUMN: Final = 4
 """A matrix above both limits, such as a vocabulary's, is cut, or one shard would do all of it."""
 _LARGE_VOCABULARY: Final = 10_000
-"""From this length on, a model's longest side counts as its vocabulary. That finds a padded output
-layer, and an embedding of a class that the learner does not know, such as Megatron's."""
+"""From this length on, a model's longest side counts as its vocabulary. That finds an embedding of
+a class that the learner does not know, such as Megatron's."""
+_PADDING: Final = 32
+"""An output layer's length may differ from the embedding's by one part in so many."""
 
 
 class Matrix(NamedTuple):
@@ -83,7 +85,8 @@ def of_vocabulary(layout: Layout) -> set[str]:
         sizes.add(longest)
     found = set(embeddings)
     for size in sizes:
-        names = {name for name, shape in shapes.items() if size in shape} - embeddings
+        near = range(size - size // _PADDING, size + size // _PADDING + 1)
+        names = {name for name, (a, b) in shapes.items() if a in near or b in near} - embeddings
         # If many have it, it is also a width of the numbered layers. Sparing those costs loss.
         found |= {x for x in names if len(names) <= 2 or not any(map(str.isdigit, x.split(".")))}
     return found

@@ -398,11 +398,13 @@ def _shards_text(sizing: Sizing) -> str:
 def _matrices_text(load: MatrixLoad) -> str:
     holder = "each shard" if load.bits_per_s else "the synchronizer"
     text = (
-        f"At --width {load.width}, the outer optimizer keeps {load.busy_cores:.1f} cores busy. "
-        f"With --threads {load.threads} for {holder}, a round takes {load.round_s:.1f} s longer."
+        f"Assuming --width {load.width}, flattening keeps {load.busy_cores:.1f} more cores busy. "
+        f"Start {holder} with --threads {load.threads}, for which the table includes cores; "
+        f"flattening then adds {load.round_s:.1f} s to a round."
     )
     if load.bits_per_s:
-        text += f" A shard also exchanges {with_unit(load.bits_per_s, RATE)}/s with the others."
+        rate = with_unit(load.bits_per_s, RATE)
+        text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
     return textwrap.fill(text, 100, break_on_hyphens=False)
 
 
@@ -485,7 +487,8 @@ def _sources_text(sizing: Sizing) -> str:
         (
             f"Computed for this run: each parameter needs {unit.memory_bytes:.1f} bytes of memory "
             f"and {unit.store_bytes:.0f} of disk. In each sync, it takes {unit.cpu_ns:.1f} ns of "
-            f"CPU and writes {unit.written_bytes:.1f} bytes. The table follows from these."
+            f"CPU and writes {unit.written_bytes:.1f} bytes. The table follows from these"
+            f"{', and from the flattening' if sizing.matrices.threads else ''}."
         ),
         (
             f"Per parameter in int4, one rank alone takes {ALONE.memory_bytes:g} bytes and "

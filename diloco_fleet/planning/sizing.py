@@ -50,7 +50,7 @@ class Hub:
         elif self.shards is not None and not 1 <= self.shards <= MAX_SHARDS:
             why = f"shards is {self.shards}; between 1 and {MAX_SHARDS}"
         elif self.width is not None and not 2 <= self.width <= 2**20:
-            why = f"width is {self.width}; give the model's hidden size, such as 4096"
+            why = f"width is {self.width}; give the matrices' shorter side, from 2 to {2**20}"
         else:
             return
         raise UsageError(Reason.CONFIG_INVALID, why)

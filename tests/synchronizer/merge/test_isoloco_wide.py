@@ -130,7 +130,7 @@ def test_the_first_merges_spare_an_output_layer_of_any_name(merge, spared):
     run = RunSettings(
         outer_optimizer="isoloco-wide", strategy="balanced", num_fragments=2, overlap=1
     )
-    shapes = {"a": (50, 16), "b": (50, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
+    shapes = {"a": (50, 16), "b": (49, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
     roles = dict.fromkeys(shapes, Role.BODY) | {"a": Role.EMBEDDING}
     tensors = [
         TensorSpec(name=k, shape=v, dtype="float32", role=roles[k]) for k, v in shapes.items()
