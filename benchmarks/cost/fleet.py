@@ -134,7 +134,7 @@ class Fleet(ProcessSet):
         return Server(process, f"http://{page}/metrics", journal)
 
     def _start_learner(self, rank: int, addresses: Sequence[str]) -> Process:
-        job = json.dumps(asdict(replace(self._job, rank=rank, life=rank)))
+        job = json.dumps(asdict(replace(self._job, rank=rank)))
         command = [sys.executable, "-m", "benchmarks.cost.learner", job, *addresses]
         return self.start(str(rank), command, **ALLOCATOR_VARIABLES)
 

@@ -2,7 +2,7 @@
 
 python -m benchmarks.cost.learner JOB ADDRESS...
 
-Orders are lines of standard input, and each gets one line of JSON in the file ``LIFE.jsonl``.
+Orders are lines of standard input, and each gets one line of JSON in the file ``RANK.jsonl``.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Follower:
 
 def main(job: Job, addresses: Sequence[str]) -> None:
     """Answers until it is killed."""
-    with Path(job.folder, f"{job.life}.jsonl").open("a") as file:
+    with Path(job.folder, f"{job.rank}.jsonl").open("a") as file:
         for answer in Follower(job, addresses).answers():
             print(json.dumps(answer), file=file, flush=True)
 

@@ -1,1 +1,1 @@
-"""Three systems in the same training loop, for `make bench-peers` and `make bench-churn`."""
+"""Three systems in the same loop, for `make bench-peers`."""

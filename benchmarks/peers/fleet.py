@@ -23,8 +23,6 @@ from benchmarks.peers.job import (
     OUTER_LEARNING_RATE,
     OUTER_MOMENTUM,
     PORT,
-    STREAMED_FRAGMENTS,
-    SYNC_INTERVAL,
     Job,
 )
 from benchmarks.peers.network import HUB, Network, TwoSites, refusal
@@ -76,17 +74,16 @@ def run_flags(job: Job) -> list[str]:
     """The run's settings that differ from the defaults or must equal the peers' settings."""
     settings: dict[str, object] = {
         "num-learners": job.workers,
-        "quorum": job.quorum,
+        "quorum": job.workers,
         "codec-up": job.codec,
         "codec-down": job.codec,
         "outer-learning-rate": OUTER_LEARNING_RATE,
         "outer-momentum": OUTER_MOMENTUM,
         "heartbeat-timeout-s": job.heartbeat_timeout_s,
+        # Rounds are not paced, and no learner is dropped when the link changes.
+        "sync-interval": 1,
+        "push-floor-s": 60,
     }
-    if job.step_s:
-        settings |= {"num-fragments": STREAMED_FRAGMENTS, "sync-interval": SYNC_INTERVAL}
-    else:  # rounds are not paced, and no learner is dropped when the link changes
-        settings |= {"sync-interval": 1, "push-floor-s": 60}
     return ["--error-feedback", *(f"--{k}={v}" for k, v in settings.items())]
 
 
@@ -94,8 +91,7 @@ class Fleet(ProcessSet):
     """Workers, and their hub and relay if the system has them; it ends with the stack.
 
     Attributes:
-        workers: the present process of each rank.
-        lives: every worker process that was started.
+        workers: the process of each rank.
     """
 
     def __init__(self, stack: ExitStack, job: Job, environments: Path) -> None:
@@ -105,7 +101,6 @@ class Fleet(ProcessSet):
         self.job = replace(job, hub=HUB, folder=str(self.folder))
         far = job.far_workers
         self.network = TwoSites(stack, job.workers, far) if far else Network(stack, job.workers)
-        self.lives: list[Process] = []
         self._hubs: list[Process] = []
         if command := self._hub_command():
             bound = [*self.network.hub.enter, *command]
@@ -115,11 +110,6 @@ class Fleet(ProcessSet):
             bound = [*self.network.relay.enter, *DILOCO, "relay", *flags]
             self._hubs.append(self.start("relay", bound))
         self.workers = [self._start_worker(rank) for rank in range(job.workers)]
-
-    def restart(self, rank: int) -> None:
-        """Kills a worker and starts it again at once, without any state."""
-        self.kill(self.workers[rank].name)
-        self.workers[rank] = self._start_worker(rank)
 
     def settle(self) -> None:
         """Waits for the hub's background work, which would slow down the next measurement."""
@@ -141,15 +131,14 @@ class Fleet(ProcessSet):
         if job.system == "torchft":
             return [
                 str(self._programs / "torchft_lighthouse"),
-                *(f"--bind={HUB}:{PORT}", f"--min_replicas={job.quorum}", "--join_timeout_ms=100"),
+                *(f"--bind={HUB}:{PORT}", f"--min_replicas={job.workers}", "--join_timeout_ms=100"),
                 f"--heartbeat_timeout_ms={1000 * job.heartbeat_timeout_s:.0f}",
             ]
         return []
 
     def _start_worker(self, rank: int) -> Process:
-        job = replace(self.job, rank=rank, life=len(self.lives))
+        job = replace(self.job, rank=rank)
         command = [self._python, "-m", "benchmarks.peers.worker", json.dumps(asdict(job))]
         command = [*self.network.workers[rank].enter, *command]
         site = _FAR_SITE if rank >= job.workers - job.far_workers else None
-        self.lives.append(self.start(str(job.life), command, DILOCO_SITE=site))
-        return self.lives[-1]
+        return self.start(str(job.rank), command, DILOCO_SITE=site)

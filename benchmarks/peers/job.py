@@ -13,7 +13,6 @@ LIMIT_S: Final = 300.0
 SYNC_INTERVAL: Final = 24
 STREAMED_FRAGMENTS: Final = 12
 """In training: the most with which torchft can overlap a merge with an inner step."""
-MOST_LIVES: Final = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,9 +22,7 @@ class Job:
     Attributes:
         system: ours, torchft or hivemind.
         far_workers: so many of the workers, the last ones, are in a second site.
-        step_s: seconds of an inner step; 0 where it only synchronises, on request.
         codec: ours, both ways.
-        life: a number that no other process of the fleet has, or had before.
         hub: address of the host of synchronizer or lighthouse.
         folder: shared by the fleet.
     """
@@ -34,15 +31,8 @@ class Job:
     millions: float
     workers: int
     far_workers: int = 0
-    step_s: float = 0.0
     heartbeat_timeout_s: float = 5.0
     codec: str = "int4"
     rank: int = 0
-    life: int = 0
     hub: str = ""
     folder: str = ""
-
-    @property
-    def quorum(self) -> int:
-        """Training needs one worker; a full synchronisation needs all."""
-        return 1 if self.step_s else self.workers

@@ -13,7 +13,7 @@ from benchmarks.peers.job import LIMIT_S, PORT
 from diloco_fleet.chaos.host import Host
 
 HUB: Final = "10.77.0.1"
-_QUEUE: Final = ("burst", "128kb", "latency", "100ms")
+_QUEUE: Final = ("latency", "100ms")
 
 
 def address_of(index: int) -> str:
@@ -23,7 +23,9 @@ def address_of(index: int) -> str:
 
 def refusal() -> str:
     """Why there can be no such network here; empty where there can."""
-    why = Host().refusal("tbf", "rate", "1mbit", *_QUEUE) or Host().missing("hostname")
+    why = Host().refusal("tbf", "rate", "1mbit", "burst", "128kb", *_QUEUE) or Host().missing(
+        "hostname"
+    )
     return why.replace(" on the host of the engine", "")
 
 
@@ -58,7 +60,7 @@ class Network:
         self._switch.run("ip link add name switch up type bridge")
         self._hosts = [Node(stack) for _ in range(1 + workers)]
         self.hub, *self.workers = self._hosts
-        self._mbit = 0
+        self._mbit = 0.0
         for index, host in enumerate(self._hosts):
             address = address_of(index)
             self._switch.run(
@@ -72,12 +74,12 @@ class Network:
                 "ip link set lo up",
             )
 
-    def shape(self, mbit: int, num_hosts: int | None = None) -> None:
+    def shape(self, mbit: float, num_hosts: int | None = None, burst_bytes: int = 1 << 17) -> None:
         """Gives every host, or the first ones, so many Mbit/s in each direction; 0 for no limit."""
         if mbit == self._mbit:
             return
         self._mbit = mbit
-        limit = f"replace dev {{}} root tbf rate {mbit}mbit {' '.join(_QUEUE)}"
+        limit = f"replace dev {{}} root tbf rate {mbit}mbit burst {burst_bytes} {' '.join(_QUEUE)}"
         command = "tc qdisc " + (limit if mbit else "delete dev {} root")
         for link in self._links()[:num_hosts]:
             for node, device in link:

@@ -29,11 +29,6 @@ class Member:
             connect=self._stepper.connect,
         ).__enter__()
 
-    def step(self) -> int:
-        """The end of an inner step; the newest merge applied."""
-        self._learner.step(num_tokens=1)
-        return self._learner.global_step
-
     def synchronise(self) -> float:
         """Merges each fragment exactly once; returns the seconds of standstill."""
         return self._stepper.merge_every_fragment(self._learner)

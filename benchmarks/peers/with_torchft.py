@@ -6,12 +6,11 @@ import socket
 from datetime import timedelta
 
 import torch
-from torch import nn
 from torch.distributed import TCPStore, Work  # type: ignore[attr-defined]
 from torchft import Manager, ProcessGroupGloo  # type: ignore[import-not-found]
 from torchft.local_sgd import DiLoCo  # type: ignore[import-not-found]
 
-from benchmarks.peers.job import LIMIT_S, PORT, STREAMED_FRAGMENTS, SYNC_INTERVAL, Job
+from benchmarks.peers.job import LIMIT_S, PORT, Job
 from benchmarks.peers.worker import outer_optimizer, seconds_of
 from benchmarks.speed.stand_in import StandIn
 
@@ -32,14 +31,14 @@ class Member:
     """A worker that stays joined until its process exits."""
 
     def __init__(self, job: Job, model: StandIn) -> None:
-        timeout = timedelta(seconds=2 * job.heartbeat_timeout_s if job.step_s else LIMIT_S)
+        timeout = timedelta(seconds=LIMIT_S)
         self._store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self._group = _Group(timeout)
         self._manager = Manager(
             pg=self._group,
             load_state_dict=model.load_state_dict,
             state_dict=model.state_dict,
-            min_replica_size=job.quorum,
+            min_replica_size=job.workers,
             use_async_quorum=False,
             timeout=timeout,
             rank=0,
@@ -50,27 +49,23 @@ class Member:
             replica_id=f"worker-{job.rank}",
             init_sync=False,  # all begin with the same parameters
         )
-        count = STREAMED_FRAGMENTS if job.step_s else 1
-        fragments = [nn.ParameterList(list(model.matrices)[x::count]) for x in range(count)]
         self._inner = torch.optim.SGD(model.parameters())  # without gradients, only its hooks work
         DiLoCo(
             self._manager,
-            fragments,
+            [model],
             self._inner,
-            [outer_optimizer(x.parameters()) for x in fragments],
-            sync_every=SYNC_INTERVAL if job.step_s else 2,
+            outer_optimizer(model.parameters()),
+            sync_every=2,
             fragment_sync_delay=1,
         ).__enter__()
 
-    def step(self) -> int:
-        """The end of an inner step; the newest merge applied."""
+    def _step(self) -> None:
         self._group.begun.clear()
         self._inner.step()
-        return int(self._manager.current_step())
 
     def synchronise(self) -> float:
         """One step begins the all-reduce, the next applies it; seconds of standstill."""
-        still_s = seconds_of(self.step)
+        still_s = seconds_of(self._step)
         for work in self._group.begun:
             work.wait()
-        return still_s + seconds_of(self.step)
+        return still_s + seconds_of(self._step)

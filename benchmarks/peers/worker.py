@@ -1,6 +1,6 @@
-"""The loops that all systems are measured in. Needs nothing but torch.
+"""The loop that all systems are measured in. Needs nothing but torch.
 
-Orders are lines of standard input; answers are lines of JSON in the file ``LIFE.jsonl``.
+Orders are lines of standard input; answers are lines of JSON in the file ``RANK.jsonl``.
 Times are those of the monotonic clock, which all processes of a machine share.
 """
 
@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import torch
 
-from benchmarks.peers.job import MOST_LIVES, OUTER_LEARNING_RATE, OUTER_MOMENTUM, TENSORS, Job
+from benchmarks.peers.job import OUTER_LEARNING_RATE, OUTER_MOMENTUM, TENSORS, Job
 from benchmarks.speed.stand_in import StandIn
 
 MOVE: Final = 1e-3
@@ -28,7 +28,6 @@ LEAST_COSINE: Final = 0.94
 """With the true mean. int4 both ways gives 0.97; three workers of four give 0.87."""
 LEAST_COSINE_OF_INT2: Final = 0.785
 """int2 both ways with feedback gives 0.85; three workers of four then give 0.74."""
-_BLOCK: Final = 128
 
 Answer = dict[str, Any]
 
@@ -78,22 +77,6 @@ def least_cosine(probes: Sequence[Mapping[str, Any]]) -> float:
     return float(torch.cosine_similarity(moved, own.mean(dim=0), dim=-1).min())
 
 
-def training(job: Job, model: StandIn, step: Callable[[], int]) -> Iterator[Answer]:
-    """An answer after each inner step; ``step`` returns the number of the newest merge applied.
-
-    Each process changes its own element of each tensor, so the parameters show whose
-    work has reached them.
-    """
-    marks = [x.detach().view(-1)[::_BLOCK][:MOST_LIVES] for x in model.matrices]
-    while True:
-        time.sleep(job.step_s)
-        for mark in marks:
-            mark[job.life] += MOVE
-        merge = step()
-        lives = torch.stack(marks).any(dim=0).nonzero().flatten().tolist()
-        yield {"at": time.monotonic(), "merge": merge, "lives": lives}
-
-
 def _end_with_input() -> None:
     """Takes hivemind's helper processes along, whatever has ended the benchmark."""
     poll = select.poll()
@@ -109,14 +92,10 @@ def main(job: Job) -> None:
     for matrix in model.matrices:
         matrix.detach().zero_()
     member = importlib.import_module(f"benchmarks.peers.with_{job.system}").Member(job, model)
-    if job.step_s:
-        answers = training(job, model, member.step)
-    else:
-        on_request = synchronisations(job, model, member.synchronise)
-        answers = (next(on_request) for _ in sys.stdin)
-    with Path(job.folder, f"{job.life}.jsonl").open("a") as file:
-        for answer in answers:
-            print(json.dumps(answer), file=file, flush=True)
+    answers = synchronisations(job, model, member.synchronise)
+    with Path(job.folder, f"{job.rank}.jsonl").open("a") as file:
+        for _ in sys.stdin:
+            print(json.dumps(next(answers)), file=file, flush=True)
 
 
 if __name__ == "__main__":

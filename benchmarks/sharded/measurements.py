@@ -161,7 +161,7 @@ class ShapedFleet:
         self._fleet = fleet = Fleet(stack, places, case.flags())
         self._learners = []
         for rank, host in enumerate(hosts[count:]):
-            job = replace(case.job(), rank=rank, life=rank, folder=str(fleet.folder))
+            job = replace(case.job(), rank=rank, folder=str(fleet.folder))
             arguments = ["benchmarks.cost.learner", json.dumps(asdict(job)), fleet.address]
             self._learners.append(fleet.start_module(str(rank), arguments, host.enter))
         for learner in self._learners:

@@ -19,7 +19,7 @@ from benchmarks.peers import environments, network, plain_tcp, worker
 from benchmarks.peers.fleet import relay_flags, synchronizer_flags
 from benchmarks.peers.job import Job
 from benchmarks.peers.with_ours import Stepper
-from benchmarks.speed import churn, peers
+from benchmarks.speed import peers, training
 from benchmarks.speed.stand_in import StandIn
 from decoupled_diloco.codecs import get_codec
 from diloco_fleet.commands import relay
@@ -59,7 +59,7 @@ def test_a_mean_of_fewer_than_all_fails_ours_and_is_repeated_for_a_peer(count):
     assert peers.synchronise(Averaging("hivemind", count, 4))[peers.DISCARDED] == 1
 
 
-@pytest.mark.parametrize("benchmark", [peers, churn])
+@pytest.mark.parametrize("benchmark", [peers, training])
 def test_without_root_and_peers_both_are_named_and_nothing_fails(benchmark, tmp_path, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     result = CliRunner().invoke(benchmark.main, ["--environments", str(tmp_path)])
@@ -188,28 +188,9 @@ def test_the_relay_knows_its_flags():
     assert relay.command.make_context("relay", relay_flags("10.0.0.2")).params["site"] == "second"
 
 
-@pytest.mark.parametrize("step_s", [0.0, 0.25])
-def test_the_synchronizer_knows_its_flags(step_s):
-    job = Job(system="ours", millions=1, workers=2, step_s=step_s)
+def test_the_synchronizer_knows_its_flags():
+    job = Job(system="ours", millions=1, workers=2)
     cli.commands["serve"].make_context("serve", synchronizer_flags(job))
-
-
-@pytest.mark.parametrize(("times", "gap"), [([1, 9, 17, 19], 8), ([9, 11, 30], 9), ([], 10)])
-def test_a_gap_may_begin_before_the_kill_and_need_not_end(times, gap):
-    assert churn.longest_gap(times, 10, 20) == gap
-
-
-def test_steps_without_a_merge_are_a_gap_and_every_life_counts():
-    def steps(*merges):
-        return [{"at": t, "merge": x, "lives": [2] * (t > 3)} for t, x in enumerate(merges)]
-
-    whole = steps(*range(9))
-    rough = [steps(0, 1, 1, 1, 2, 3, 4, 5, 6), whole[:2], whole[3:6], []]
-    found = churn.figures([whole, whole], rough, 0, [1.5, 5.5], 8)
-    assert (found[churn.GAP], found[churn.CALM_GAP]) == ([3, 1], [1, 1])
-    assert (found[churn.BACK], found[churn.SHARE]) == ([2.5], [0.75])
-    assert "inner steps | 8 |" in churn.tables({"ours": found})[1]
-    assert "| 0 |" not in churn.tables({"ours": found})[1]
 
 
 @pytest.mark.parametrize("count", [3, 4])

@@ -1,0 +1,38 @@
+"""The finished runs, one JSON line each, from which a later call continues."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+import click
+
+from benchmarks.harness.journals import Lines, read_lines
+from benchmarks.training.plan import Row
+
+
+class Ledger:
+    """Holds runs on one text. It raises ClickException if the file has runs on another."""
+
+    def __init__(self, path: Path, text_hash: str) -> None:
+        self._path, self._text_hash = path, text_hash
+        if any(x["text"] != text_hash for x in self.lines()):
+            raise click.ClickException(
+                f"{path} has runs on the text of another torch; delete it to begin anew"
+            )
+
+    def lines(self) -> Lines:
+        """Returns all runs, oldest first."""
+        return read_lines(self._path)
+
+    def find(self, row: Row) -> Lines:
+        """Returns the runs of a row."""
+        return [x for x in self.lines() if Row(**x["row"]) == row]
+
+    def add(self, row: Row, result: Mapping[str, Any]) -> None:
+        """Appends a run."""
+        with self._path.open("a", encoding="utf-8") as file:
+            print(json.dumps({"row": asdict(row), "text": self._text_hash, **result}), file=file)
