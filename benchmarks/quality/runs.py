@@ -49,7 +49,7 @@ _FUSED_STEP_S: Final = {
     ONE_LAYER: (4e-4, 12e-6),
     FINE_TUNED: (4e-4, 12e-6),
     WIDE_LAYER: (5e-3, 160e-6),
-    MILLION: (2e-3, 60e-6),
+    MILLION: (2e-3, 70e-6),
 }
 """The same for `FusedTrainee`."""
 _REPLAYED_ROUND_S, _REAL_ROUND_S, _START_S = 0.7e-3, 7e-3, 4.0

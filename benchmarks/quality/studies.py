@@ -24,11 +24,11 @@ def _outer(name: str) -> dict[str, object]:
     return values | dict(RunSettings.defaults_given(values))
 
 
-def _fleet(model: str, learners: int, outer: str, rate: float, h: int = 24) -> Changes:
+def _fleet(model: str, learners: int, outer: str, rate: float) -> Changes:
     """Fragments hold whole matrices, as in a large model. One layer has only eight matrices."""
     layout = {"strategy": "balanced", "num_fragments": 24 if model == MILLION else 8}
     inner = {RATE: rate, BETA1: 0.8}
-    return {"learners": learners, "sync_interval": h, **inner, **layout, **INT4, **_outer(outer)}
+    return {"learners": learners, "sync_interval": 24, **inner, **layout, **INT4, **_outer(outer)}
 
 
 def _one_job(table: str, model: str, steps: int, rate: float) -> Contender:
@@ -44,19 +44,18 @@ def _as_at_8b(model: str, outer: str) -> dict[str, object]:
     return _outer(outer) | {"outer_tile": width * RunSettings().outer_tile // 4096}
 
 
-def _nesterov(model: str, learners: int, syncs: int, rate: float) -> Contender:
+def _nesterov(model: str, learners: int, syncs: int, rate: float, *searches: str) -> Contender:
     run = Run(model=model, steps=24 * syncs, batch=_BATCH)
+    run = with_values(run, _fleet(model, learners, NESTEROV, rate))
     table = f"Width {SHAPES[model]['hidden_size']}, {learners} learners, {syncs} syncs"
-    return Contender(
-        table, NESTEROV, with_values(run, _fleet(model, learners, NESTEROV, rate)), searches=(RATE,)
-    )
+    return Contender(table, NESTEROV, run, searches=searches)
 
 
 def _flattening() -> Contest:
     cells, gains = [], []
     one_tile = _outer("isoloco") | {"outer_tile": SHAPES[ONE_LAYER]["hidden_size"]}
     for learners in (2, 4):
-        plain = _nesterov(ONE_LAYER, learners, 50, 0.00177)
+        plain = _nesterov(ONE_LAYER, learners, 50, 0.00177, RATE)
         whole = plain.vary("Newton-Schulz on whole matrices", one_tile, RATE)
         bands = whole.vary(_BANDS, _as_at_8b(ONE_LAYER, ISOLOCO_WIDE))
         tiles = plain.vary(_TILES, _as_at_8b(ONE_LAYER, "isoloco"), RATE, halves_rate=True)
@@ -66,25 +65,25 @@ def _flattening() -> Contest:
 
 
 def _width() -> Contest:
-    """The rates follow Nesterov's, in the ratios that `_flattening` finds for two learners."""
-    plain = _nesterov(WIDE_LAYER, 2, 25, 0.000625)
+    """A short check of the trend, with one seed and one inner rate."""
+    plain = _nesterov(WIDE_LAYER, 2, 20, 0.000625)
     whole = plain.vary("isoloco-wide on whole matrices", _outer(ISOLOCO_WIDE))
     bands = plain.vary(_BANDS, _as_at_8b(WIDE_LAYER, ISOLOCO_WIDE))
-    tiles = plain.vary(_TILES, _as_at_8b(WIDE_LAYER, "isoloco"), halves_rate=True)
+    tiles = plain.vary(_TILES, _as_at_8b(WIDE_LAYER, "isoloco"))
     return Contest([plain, whole, bands, tiles], gains=[(bands, whole), (tiles, whole)], seeds=(0,))
 
 
 def _guide() -> Iterator[Contender]:
-    bands = _as_at_8b(ONE_LAYER, ISOLOCO_WIDE)
-    for table, model, steps, intervals in (
-        ("Pre-training, 2,400 steps", ONE_LAYER, 2400, (24, 96)),
-        ("Fine-tuning, 240 steps", FINE_TUNED, 240, (24,)),
-    ):
-        yield (job := _one_job(table, model, steps, 0.00177))
-        for h in intervals:
-            fleet = _fleet(model, 2, NESTEROV, 0.00177, h)
-            yield job.vary(f"H = {h}, {NESTEROV}", fleet, RATE)
-            yield job.vary(f"H = {h}, {_BANDS}", {**fleet, **bands}, RATE)
+    fleet = _fleet(ONE_LAYER, 2, NESTEROV, 0.00177)
+    fleets = {NESTEROV: fleet, _BANDS: {**fleet, **_as_at_8b(ONE_LAYER, ISOLOCO_WIDE)}}
+    pre_training = _one_job("Pre-training, 2,400 steps", ONE_LAYER, 2400, 0.00177)
+    fine_tuning = _one_job("Fine-tuning, 240 steps", FINE_TUNED, 240, 0.00177)
+    yield from (pre_training, fine_tuning)
+    for name, values in fleets.items():
+        usual = pre_training.vary(f"H = 24, {name}", values, RATE)
+        yield usual
+        yield usual.vary(f"H = 96, {name}", {"sync_interval": 96})
+        yield fine_tuning.vary(f"H = 24, {name}", values, RATE)
 
 
 def _million() -> Contest:
