@@ -81,7 +81,7 @@ help:
 	@echo '                  names: $(EXPERIMENTS)'
 	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form full" or "--form optimizers" continues a suite'
 	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
-	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-churn'
+	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-training'
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
 	@echo 'make protos       regenerate decoupled_diloco/v1/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
