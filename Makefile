@@ -79,7 +79,7 @@ help:
 	@echo '                  names: $(or $(PROOFS),none yet)'
 	@echo 'make paper-NAME   an experiment of the paper; output goes to benchmarks/paper/results/'
 	@echo '                  names: $(EXPERIMENTS)'
-	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form full" or "--form optimizers" continues a suite'
+	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form NAME" continues a suite, and ARGS=--help lists them'
 	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-training'
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
