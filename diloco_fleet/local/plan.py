@@ -127,7 +127,7 @@ class _Planner:
             *("--store", str(self.files.store_of(index))),
             *("--snapshots", self.snapshots),
             *("--tape", self.resolved.fleet.value.tape),
-            *("--threads", str(self.resolved.fleet.value.threads)),
+            *("--threads", str(self.resolved.fleet.value.merge_threads)),
             *("--journal", str(self.files.metrics_of(name))),
             *trainer,
             *more,
@@ -141,7 +141,7 @@ class _Planner:
                 _SERVER,
                 *("shard", "--address", address),
                 *("--store", str(self.files.shard_store_of(replica, index))),
-                *("--threads", str(self.resolved.fleet.value.threads)),
+                *("--threads", str(self.resolved.fleet.value.merge_threads)),
             )
             for index, address in enumerate(addresses)
         )

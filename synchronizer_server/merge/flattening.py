@@ -50,7 +50,7 @@ def warn_of_one_thread(layout: Layout, run: RunSettings, num_shards: int) -> Non
         logger.warning(
             "%s takes about %.1f s per round on this process's one thread, and the learners' steps "
             "during that time are overwritten; give it more cores, and set --threads "
-            "(DILOCO_THREADS) to their number",
+            "(in diloco run, --merge-threads) to their number",
             run.outer_optimizer,
             round_s,
         )

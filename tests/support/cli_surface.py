@@ -17,6 +17,7 @@ SURFACE = {
         --outer-optimizer --weighting --total-tokens
         --merge --codec-up --codec-down --preset --batch-size --sequence-length --learning-rate
         --precision --seed --pace --slow-learner --restart --max-restarts --redis --standby
+        --merge-threads
         --replication --device --recover --data-mode --tape --error-feedback --owners --tracker
         --error-feedback-decay --checkpoints --checkpoint-every-s --snapshots --snapshot-every
         --sites --skip-data --branch-from --branch-schedule --step-timeout-s --stop-timeout-s
@@ -52,6 +53,7 @@ SURFACE = {
     "simulate": f"""{MODEL} --mode --baselines --tape --num-learners --quorum --sync-interval
         --codec-up --codec-down --total-global-steps""",
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
+    "--width "
     "--outer-optimizer --ranks --rank-memory --rank-link --rank-cores --rank-routes --sites "
     "--values --gpus-per-node --total-tokens",
     "tape show": "--kind --learner --since --until --json",

@@ -37,7 +37,9 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 @pytest.mark.parametrize("standby", [False, True])
 def test_each_synchronizer_gets_shards_of_its_own(tmp_path, standby):
     files = RunFiles(tmp_path)
-    plan = make_plan(settled(shards=2, standby=standby, threads=3), files, with_program(tmp_path))
+    plan = make_plan(
+        settled(shards=2, standby=standby, merge_threads=3), files, with_program(tmp_path)
+    )
     names = [["shard-0", "shard-1"], ["shard-0-replica-1", "shard-1-replica-1"]][: 1 + standby]
     assert [[x.name for x in group] for group in plan.shards.values()] == names
     addresses = list(plan.addresses)
