@@ -6,7 +6,8 @@ store from the set in the lease store.
 
 `may_be_in_sync` holds every store that the lease store might still list. An id is added before the
 write that adds it, and removed only after a set without it is confirmed. A lost answer therefore
-never lets a stale standby lead.
+never lets a stale standby lead. Nor does a late read that lists a removed store: the leader only
+ever writes `members` and standbys that have caught up.
 
 A term inherits the previous term's set. Our store may hold an unpublished round that the other
 listed stores lack, so nothing is served until the lease store confirms a set for this term. That
@@ -110,6 +111,7 @@ class ReplicationCore:
         published: last global step that was released.
         standbys: by id.
         may_be_in_sync: stores that the lease store might list, excluding our own.
+        members: those of them that this term has inherited or added, and has not removed since.
         num_unsafe: released rounds that a failover could lose.
         notified: the in-sync status last sent to each standby.
         begun: whether our store's contents may be served.
@@ -125,6 +127,7 @@ class ReplicationCore:
     published: int
     standbys: dict[str, Standby] = field(default_factory=dict)
     may_be_in_sync: set[str] = field(default_factory=set)
+    members: set[str] = field(default_factory=set)
     num_unsafe: int = 0
     notified: dict[str, bool] = field(default_factory=dict)
     begun: bool = False
@@ -218,7 +221,8 @@ class ReplicationCore:
         self._writing = None
         if answer:
             self._stored_in_sync = frozenset(standby_ids)
-            self.may_be_in_sync = set(self._stored_in_sync - {self.store_id})
+            self.members = set(self._stored_in_sync - {self.store_id})
+            self.may_be_in_sync = set(self.members)
         else:
             self._stored_in_sync = None
             self._retry_at = now + self.ack_timeout_s / 4
@@ -227,13 +231,15 @@ class ReplicationCore:
     def on_stored_in_sync(self, in_sync: Collection[str] | None) -> None:
         """Takes the in-sync set last read under our lease; None if the lease store lost it.
 
-        The read may predate a later write, so it never shrinks `may_be_in_sync`. If it differs from
-        the confirmed set, the set is written again.
+        The read may predate a later write, so it never shrinks `may_be_in_sync`, and adds no member
+        once the term has begun. If it differs from the confirmed set, the set is written again.
         """
         if self._writing is not None or in_sync == self._stored_in_sync:
             return
         self._stored_in_sync = None
         self.may_be_in_sync |= frozenset(in_sync or ()) - {self.store_id}
+        if not self.begun:
+            self.members |= self.may_be_in_sync
 
     def advance(self, *, lease_held: bool, now: float) -> list[Effect]:
         """Makes all possible progress. Also call it at `wake_at` and when the lease changes."""
@@ -243,7 +249,8 @@ class ReplicationCore:
         self._note_debts(now)
         wanted = self._wanted(now)
         if self._should_write(wanted, now):
-            self.may_be_in_sync |= wanted - {self.store_id}
+            self.members |= wanted - {self.store_id}
+            self.may_be_in_sync |= self.members
             self._writing = wanted
             self._revision += 1
             effects.append(WriteInSync(wanted, self._revision))
@@ -315,7 +322,7 @@ class ReplicationCore:
         )
 
     def _fits(self, standby: Standby, now: float) -> bool:
-        is_in = standby.standby_id in self.may_be_in_sync
+        is_in = standby.standby_id in self.members
         if is_in and self._lacks_shards:
             return True
         if not standby.connected:

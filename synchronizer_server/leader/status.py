@@ -131,7 +131,7 @@ def _replication(replicas: Replicas) -> pb.ReplicationStatus:
             pb.ReplicaStatus(
                 standby_id=standby_id,
                 connected=standby.connected,
-                in_sync=standby_id in core.may_be_in_sync,
+                in_sync=standby_id in core.members,
                 acked_global_step=max(standby.acked, 0),
                 protocol_version=replicas.leader.protocols.get(standby_id, 0),
             )

@@ -51,7 +51,7 @@ class CommitBarrier:
         self._changed = asyncio.Event()
         self._released: asyncio.Future[replication.Release] | None = None
         self._writes: set[asyncio.Task[None]] = set()
-        leadership.in_sync = lambda: core.may_be_in_sync
+        leadership.in_sync = lambda: core.members
         leadership.revision = lambda: core.revision
         leadership.on_lease = self._on_lease
 

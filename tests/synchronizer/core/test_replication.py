@@ -152,6 +152,21 @@ def test_stale_read_never_removes_a_store_from_the_in_sync_set():
     assert writes(core.advance(lease_held=True, now=1.0)) == [{ME, S}]
 
 
+@pytest.mark.parametrize("are_shards_serving", [True, False])
+def test_stale_read_never_brings_back_a_store_that_lacks_a_published_round(are_shards_serving):
+    core, at = backed(), {"lease_held": True, "now": 1.0}
+    core.on_persisted(11, **at)
+    assert writes(core.on_lost(S, **at)) == [{ME}]
+    core.on_connected(S, **at)
+    assert released(core.on_written({ME}, True, **at)) == [Release(11, True, False)]
+    core.on_shards_changed(are_serving=are_shards_serving, **at)
+    core.on_stored_in_sync({ME, S})
+    assert core.members == set(), "a renewal writes these into an emptied lease store"
+    assert writes(core.advance(**at)) == [{ME}]
+    core.on_written({ME}, True, **at)
+    assert writes(core.on_acked(S, 11, **at)) == [{ME, S}]
+
+
 def test_in_sync_set_is_rewritten_to_an_emptied_lease_store():
     core = backed()
     core.on_stored_in_sync(None)
