@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
-from decoupled_diloco.storage.store_format import RUN_FILE, seal, unseal
+from decoupled_diloco.storage.store_format import RUN_FILE, STORES_OF_A_RUN, seal, unseal
 from decoupled_diloco.values.urls import Url
 
 UID_KEY: Final = "run_uid"
@@ -99,6 +99,24 @@ def uid_at(folder: Path | Url) -> str | None:
         return uid_of(content["run_id"], content["description"])
     except (OSError, DilocoError, KeyError, TypeError):
         return None  # Damage is reported when the state is loaded.
+
+
+def description_file(snapshot: Path) -> Path:
+    """Returns the file that describes a snapshot's run. Release 0.1.0 kept it only in the store.
+
+    Raises:
+        UsageError: RUN_NOT_FOUND if neither the snapshot nor a store beside it has one.
+    """
+    above = snapshot.resolve().parent.parent
+    for folder in (snapshot, above, *(above / name for name in STORES_OF_A_RUN)):
+        if (folder / RUN_FILE).is_file():
+            return folder / RUN_FILE
+    raise UsageError(
+        Reason.RUN_NOT_FOUND,
+        f"snapshot {snapshot} does not name the model's tensors; copy {RUN_FILE} from the run's "
+        "store into it",
+        path=snapshot,
+    )
 
 
 def is_foreign(snapshot: Path | Url, run_uid: str | None) -> bool:

@@ -31,6 +31,7 @@ EXPORT_NAMES_KEY: Final = "export_names"
 
 RECORD_FORMATS: Final = (STORE_FORMAT, LOG_FORMAT, SHARDED_FORMAT, SHARDED_SNAPSHOT_FORMAT)
 
+STORES_OF_A_RUN: Final = ("store", "store-1")
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
 POSITIONS_FILE: Final = "positions.json"

@@ -23,7 +23,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.records import RecordFile, StoredRound
-from decoupled_diloco.storage.run_identity import uid_at
+from decoupled_diloco.storage.run_identity import description_file, uid_at
 from decoupled_diloco.storage.snapshots import MANIFEST, names_among, pending_restore
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
@@ -34,7 +34,6 @@ _LOG = logging.getLogger(__name__)
 
 _Place = TypeVar("_Place", Path, Url)
 
-_STORES_OF_A_RUN: Final = ("store", "store-1")
 _MAX_ATTEMPTS: Final = 100
 
 
@@ -92,24 +91,14 @@ def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:
             f"{path} is not a complete snapshot; `diloco snapshot list` shows those of a run",
             path=path,
         )
-    # Snapshots of earlier releases lack the run's description. Their store has it.
-    above = path.resolve().parent.parent
-    for directory in (path, above, *(above / name for name in _STORES_OF_A_RUN)):
-        if (directory / names.RUN_FILE).is_file():
-            run = records.read_file(directory / names.RUN_FILE, _Run.decode)
-            cut = records.read_file(found[-1][1], run.decode_round)
-            return _open_cut(run, path, files, cut, is_snapshot=True)
-    raise UsageError(
-        Reason.RUN_NOT_FOUND,
-        f"snapshot {path} does not name the model's tensors; copy {names.RUN_FILE} from the run's "
-        "store into it",
-        path=path,
-    )
+    run = records.read_file(description_file(path), _Run.decode)
+    cut = records.read_file(found[-1][1], run.decode_round)
+    return _open_cut(run, path, files, cut, is_snapshot=True)
 
 
 def _open_run(path: Path, files: ExitStack) -> PublishedModel:
     """Opens a store, the newest store of a run directory, or the newest snapshot in a folder."""
-    candidates = (path, *(path / name for name in _STORES_OF_A_RUN))
+    candidates = (path, *(path / name for name in names.STORES_OF_A_RUN))
     stores = [store for store in candidates if (store / names.group_name(0)).is_dir()]
     if not stores:
         if found := names_among(x.name for x in path.glob("*")):

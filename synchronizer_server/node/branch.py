@@ -19,6 +19,7 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,
     Parent,
+    description_file,
     inherited_tokens,
     is_foreign,
     parent_of,
@@ -118,9 +119,14 @@ def with_own_data(
 
 def tokens_at(folder: Location, name: SnapshotName) -> int:
     """Returns the tokens that counted towards ``total_tokens`` at the snapshot in a folder."""
-    _, description = decode_run(b"".join(_blocks(folder / RUN_FILE)))
+    _, description = _run_of(folder)
     record = decode_record(b"".join(_blocks(folder / record_name(name.global_step)))).record
     return inherited_tokens(description) + sum(record.tokens_processed_by_learner.values())
+
+
+def _run_of(folder: Location) -> tuple[str, RunDescription]:
+    file = folder / RUN_FILE if isinstance(folder, Url) else description_file(folder)
+    return decode_run(b"".join(_blocks(file)))
 
 
 def _relabelled(
@@ -128,7 +134,7 @@ def _relabelled(
 ) -> tuple[Parent, str, dict[str, bytes]]:
     """Returns the parent, the branch's uid, and those files of a snapshot that name their run."""
     record_file = record_name(manifest.name.global_step)
-    parent_id, description = decode_run(b"".join(_blocks(folder / RUN_FILE)))
+    parent_id, description = _run_of(folder)
     envelope = decode_record(b"".join(_blocks(folder / record_file)))
     older = parent_of(description)
     parent = Parent(
