@@ -368,12 +368,14 @@ class DataPosition:
             )
 
     def _undo_second_skip(self, reader: Reader[Any]) -> None:
-        """Returns to the mark if the script has taken as many batches as were skipped.
+        """Returns to the mark if the script has dropped as many batches as were skipped.
 
         It has not trained on them, so nothing is lost even if it had another reason to drop them.
         """
         if reader.match is None or isinstance(reader.epochs.loader, Iterator):
             return
+        if not (reader.has_dropped_batch or _has_skipped_too(reader)):
+            return  # It accumulates more batches than before, or a GradScaler skips its steps.
         skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
         most_per_step = _MANY_STEPS if reader.mark is None else reader.mark.most_per_step
         if reader.num_given > most_per_step and reader.num_given in skipped:

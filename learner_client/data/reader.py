@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Final, Generic, TypeVar
 
+import torch
+
 from learner_client.data import loaders
 from learner_client.data.epochs import Epochs
 from learner_client.data.recognition import Match, recognize
@@ -48,6 +50,9 @@ class Reader(Generic[T]):
         self.num_skipped = self.num_given = self.num_ahead = self.num_steps = 0
         self.has_begun = self.is_closed = self.is_rewound = False
         self.ended_at: int | None = None
+        self._num_nodes: int | None = None
+        """`_num_autograd_nodes` when the last batch was given."""
+        self._has_dropped = False
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
         self._earlier: deque[tuple[EpochStart | None, Place]] = deque(maxlen=_MAX_AHEAD)
@@ -58,12 +63,19 @@ class Reader(Generic[T]):
         parts = loaders.parts_of(self.epochs.loader)
         return not any(isinstance(x, Iterator) or loaders.has_state(x) for x in parts)
 
+    @property
+    def has_dropped_batch(self) -> bool:
+        """Whether one of its batches was not followed by a forward pass with gradients."""
+        return self._has_dropped or self._num_nodes == _num_autograd_nodes()
+
     def take(self, *, within_epoch: bool) -> T:
         """Returns the next batch. Raises what the loader raises."""
+        self._has_dropped = self.has_dropped_batch
         before = self.epochs.start, self.epochs.place
         batch = self.epochs.next_in_epoch() if within_epoch else next(self.epochs)
         self._earlier.append(before)
         self.num_given += 1
+        self._num_nodes = _num_autograd_nodes()
         return batch
 
     def end_step(self) -> Mark | None:
@@ -127,3 +139,8 @@ class Reader(Generic[T]):
     def _can_load(self, mark: Mark) -> bool:
         has_state = mark.state is not None and loaders.has_state(self.epochs.loader)
         return has_state and mark.start.loader == self.epochs.description
+
+
+def _num_autograd_nodes() -> int:
+    """Counts the operations that autograd has recorded on this thread. It needs no hook."""
+    return torch._C._autograd._get_sequence_nr()

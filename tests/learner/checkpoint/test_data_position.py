@@ -169,6 +169,23 @@ def test_a_script_that_drops_the_trained_batches_itself_does_not_skip_twice(
     assert [int(x[0]) for x in again.train(batches, 2)] == [expected, expected + 4]
 
 
+@pytest.mark.parametrize(
+    ("num_steps", "computed", "expected"),
+    [
+        pytest.param(3, range(3), 6, id="accumulates more than before"),
+        pytest.param(3, [0], 3, id="warms up, then drops"),
+        pytest.param(3, [2], 3, id="drops, then warms up"),
+        pytest.param(40, range(40), 40, id="replays its forward passes"),
+    ],
+)
+def test_batches_of_a_longer_first_step_are_not_taken_for_dropped(num_steps, computed, expected):
+    batches = Process(trained(range(100), num_steps=num_steps)).batches(range(100))
+    for index, batch in enumerate(islice(batches, num_steps)):
+        if index in computed:
+            (batch * torch.ones((), requires_grad=True)).backward()
+    assert next(batches) == expected
+
+
 def test_a_sampler_that_gives_whole_batches_continues():
     def make():
         return DataLoader(torch.arange(100), None, sampler=BatchSampler(range(100), 4, True))
