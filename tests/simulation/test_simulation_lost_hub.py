@@ -40,8 +40,9 @@ def test_one_lineage_remains_and_only_rounds_after_the_fork_are_lost() -> None:
 
 
 @pytest.mark.release
-def test_one_lineage_remains_in_many_seeds() -> None:
-    assert not check_seeds(range(200))
+@pytest.mark.parametrize("first", range(0, 200, 50))
+def test_one_lineage_remains_in_many_seeds(first: int) -> None:
+    assert not check_seeds(range(first, first + 50))
 
 
 def test_a_seed_repeats_its_run() -> None:
