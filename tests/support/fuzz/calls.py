@@ -92,7 +92,10 @@ def _needs_partner(method: MethodDescriptor, messages: Sequence[bytes]) -> bool:
     if not isinstance(request, pb.PushRequest):
         return False
     header = request.header
-    return header.kind in (pb.PUSH_KIND_STRIPE, pb.PUSH_KIND_PART) or bool(header.encoding.parts)
+    if header.kind in (pb.PUSH_KIND_STRIPE, pb.PUSH_KIND_PART, pb.PUSH_KIND_RANGE):
+        return True
+    # A leader without shards takes the fragment as one range, on a stream of its own.
+    return bool(header.encoding.parts) or len(header.ranges) == 1
 
 
 async def _talk(

@@ -159,7 +159,7 @@ class Sequences:
         vector = 0.1 * vector_for(pull.fragment, num_elements, self._rng.randrange(100))
         payload = learner.encode(vector)
         header = learner.header_for(pull, payload, clock=self._clock(learner), trace=self._trace())
-        if self._rng.random() < 0.05:  # as if this synchronizer had shards
+        if self._rng.random() < 0.05:  # as if the payload came on its own stream
             header.ranges.append(header.encoding)
             return [pb.PushRequest(header=header)]
         return [pb.PushRequest(header=header), *_chunks(payload)]
