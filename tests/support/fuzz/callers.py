@@ -16,7 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.security.credentials import Security
-from decoupled_diloco.security.identity import Identity, Proof, Role
+from decoupled_diloco.security.identity import Identity, Proof, Role, relay_id
 from synchronizer_server.rpc.access import RULES, is_for_stripes
 from tests.support.fuzz.calls import WENT, Answer, path_of
 from tests.support.fuzz.fleet import STRANGERS, World
@@ -29,6 +29,7 @@ RIGHT_SHARE: Final = 0.7
 
 _OTHERS: Final = {
     Role.OPERATOR: "operator-0", Role.VIEWER: "viewer-0", Role.SYNCHRONIZER: "standby-0",
+    Role.RELAY: "site-0",
 }  # fmt: skip
 IDENTITIES: Final = (
     *(Identity(Role.LEARNER, x, Proof.CERTIFICATE) for x in STRANGERS),
@@ -92,7 +93,7 @@ class Callers:
             return self.plaintext
         rule = RULES[path_of(method)]
         speaker = rule.learner_id_of(messages[0])
-        right = [x for x in IDENTITIES if x.role in rule.roles and speaker in {None, x.name}]
+        right = [x for x in IDENTITIES if x.role in rule.roles and speaker in {None, _id_of(x)}]
         if right and rng.random() < RIGHT_SHARE:
             return self._known[rng.choice(right)]
         return self._known[rng.choice(IDENTITIES)]
@@ -119,8 +120,12 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
     if caller.identity.role not in rule.roles | (rule.stripe_roles if may_be_stripe else set()):
         return Reason.PERMISSION_DENIED
     speaker = None if message is None else rule.learner_id_of(message)
-    speaks_for_itself = (caller.identity.role, caller.identity.name) == (Role.LEARNER, speaker)
-    return None if speaker is None or speaks_for_itself else Reason.IDENTITY_MISMATCH
+    return None if speaker in {None, _id_of(caller.identity)} else Reason.IDENTITY_MISMATCH
+
+
+def _id_of(identity: Identity) -> str | None:
+    """Returns the one id that a caller's messages may claim."""
+    return {Role.LEARNER: identity.name, Role.RELAY: relay_id(identity.name)}.get(identity.role)
 
 
 def is_owed(answer: Answer, reason: Reason | None) -> bool:
