@@ -44,7 +44,9 @@ def contents(folder):
 def test_a_branch_inherits_settings_and_state_and_leaves_its_parent_alone(tmp_path, launcher):
     for name in ("main", "branch", "states"):
         (tmp_path / name).mkdir()
-    (script := tmp_path / "train.py").write_text(SEED + (ISLAND if launcher else SCRIPT))
+    # The parent trains for an unknown time, and the end of its data would add a warning.
+    source = (ISLAND if launcher else SCRIPT).replace("randn(100,", "randn(10_000,")
+    (script := tmp_path / "train.py").write_text(SEED + source)
     command = (sys.executable, *launcher, optimizer_probe.__file__, tmp_path / "states", script)
     flags = ("--learners", "1", "--global-steps", "0", "--", *map(str, command))
     with closing(Fleet(tmp_path / "main", *flags, settings=SETTINGS)) as main:
