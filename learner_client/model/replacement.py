@@ -195,7 +195,7 @@ class ReplacementCheck:
         if self._expected is None or self._before_step is None:
             self._at_join = None
             return must_restore
-        judge = functools.partial(self._judge, self._expected)
+        judge = functools.partial(self._judge, self._expected, follows_stale=must_restore)
         self._step = _Step(self._before_step, self._sample(), judge)
         self._before_step = None
         if not self._step.after.is_late:
@@ -253,11 +253,14 @@ class ReplacementCheck:
         self._history.add(step.after.values)
         return False
 
-    def _judge(self, expected: Tensor, step: _Step) -> _Change:
+    def _judge(self, expected: Tensor, step: _Step, *, follows_stale: bool) -> _Change:
         """Any thread may call it: it reads no model, and the history rests until `_catch_up`."""
         before = step.before.values
         if torch.equal(before, expected):
             return _Change.SMALL
+        # The last load was not undone yet, so a repeat of it moves the weights by only one step.
+        if follows_stale and self._history.is_outdated(before):
+            return _Change.STALE
         explained = 2 * (step.after.values - before).abs() + _ROUNDING * expected.abs()
         is_moved = (before - expected).abs() > explained
         if not any(map(_are_most, is_moved.split_with_sizes(step.before.sizes))):

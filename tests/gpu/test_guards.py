@@ -13,6 +13,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 from benchmarks.harness import standin
 from learner_client import Island, Learner, OptimizerState, UsageError
+from learner_client.model.replacement import ReplacementCheck
 from learner_client.state.exchange import Exchange
 from tests.support.tiers import for_release
 
@@ -76,6 +77,33 @@ def test_stale_weights_are_undone_before_any_push_and_without_a_wait(on_standin,
     rise, num_undone, waits = results[0]
     assert rise > 0
     assert (num_undone, waits) == (4, [])
+
+
+def load_again_before_any_update():
+    model = make_model()
+    weights = list(model.parameters())
+    optimizer, check = torch.optim.SGD(weights, 0.01), ReplacementCheck(weights)
+    stale = copy.deepcopy(model.state_dict())
+
+    def write_published():
+        with check.own_write(weights):
+            model.load_state_dict({name: x + 1 for name, x in stale.items()})
+
+    verdicts = []
+    with check.watching():
+        write_published()
+        for step in range(6):
+            if step < 4:
+                model.load_state_dict(stale)
+            climb(model, optimizer)
+            if check.were_replaced():
+                write_published()
+            verdicts.append(check.doubt()())
+    return verdicts
+
+
+def test_a_load_that_is_repeated_before_its_undoing_stays_stale(on_standin):
+    assert on_standin.run(load_again_before_any_update) == [[True] * 4 + [False] * 2]
 
 
 def train_a_hidden_copy(address):
