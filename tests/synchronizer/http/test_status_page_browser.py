@@ -156,10 +156,8 @@ async def test_the_page_fits_a_phone_and_supports_dark_mode(tmp_path: Path, tab:
 
 async def test_nothing_that_learners_report_breaks_it(tmp_path: Path, tab: Tab) -> None:
     """Losses without bounds, and names that every object of a script has."""
-    limits = {"pause_s": PAUSE_S}
-    async with shown(tmp_path, settings=make_settings(num_learners=3), limits=limits) as (
-        fleet, viewer,
-    ):  # fmt: skip
+    settings = make_settings(num_learners=3, quorum=3)  # A late step must not get its own round.
+    async with shown(tmp_path, settings=settings, limits={"pause_s": PAUSE_S}) as (fleet, viewer):
         names = ["constructor", "__proto__", "toString"]
         learners = await fleet.seeded(*names)
         await tab.open(viewer.page.url)

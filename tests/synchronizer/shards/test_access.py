@@ -149,9 +149,8 @@ async def test_mutated_calls_are_answered_or_refused_and_rounds_continue(tmp_pat
             rounds.inbox.settings = settings_for(push_floor_s=0.01, push_timeout_s=0.01)
             async with open_channel(target.address, "test") as channel:
                 for _ in range(60):
-                    codes.add(
-                        (await exchange(channel, METHODS["Push"], mutator.sequence(push))).code
-                    )
+                    mutated = mutator.sequence(push)
+                    codes.add((await exchange(channel, METHODS["Push"], mutated, ends=True)).code)
                     codes.add(
                         (await exchange(channel, METHODS["Watch"], [mutator.message(fetch)])).code
                     )
