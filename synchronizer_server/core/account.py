@@ -45,7 +45,7 @@ class LearnerAccount:
         num_averaged: the pushes in that moving average.
         local_step: the last step that ``trained`` includes.
         has_reported: whether its newest incarnation has reported a step.
-        continues: whether that incarnation continues the training of the one before.
+        continues: whether the next report continues from ``local_step``, but on a new stream.
         coverage: the steps that have reached a fragment; kept only with data leases.
         covered_since: the first incarnation whose pushes belong to ``coverage``.
     """
@@ -135,17 +135,22 @@ class Account:
             own.coverage = Coverage()
             own.covered_since = event.incarnation
 
+    def on_stream_opened(self, learner_id: str) -> None:
+        """Takes a new report stream. The one before may have lost its last reports."""
+        own = self._learners[learner_id]
+        own.continues |= own.has_reported
+
     def on_reported(self, event: StepReported) -> None:
         """Counts the steps of a report that the roster has accepted."""
         own = self._learners[event.learner_id]
         num_tokens = event.num_tokens
-        if not own.has_reported:
-            own.has_reported = True
-            if own.continues and event.local_step >= own.local_step:
-                # Reports were lost with a stream or a leader, or one of them is sent again.
-                num_tokens = num_tokens * (event.local_step - own.local_step) // event.num_steps
-            if own.covered_since == event.incarnation:
-                own.coverage.settled_step = max(event.local_step - event.num_steps, 0)
+        if own.continues and event.local_step >= own.local_step:
+            # Reports were lost with a stream or a leader, or one of them is sent again.
+            num_tokens = num_tokens * (event.local_step - own.local_step) // event.num_steps
+        if not own.has_reported and own.covered_since == event.incarnation:
+            own.coverage.settled_step = max(event.local_step - event.num_steps, 0)
+        own.has_reported = True
+        own.continues = False
         own.local_step = event.local_step
         own.trained = _countable(own.trained + num_tokens)
         self.num_trained = _countable(self.num_trained + num_tokens)

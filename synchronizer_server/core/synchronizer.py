@@ -285,6 +285,7 @@ class SynchronizerCore:
                 may_open = learner is not None and not learner.lease_lost
                 if learner is not None and may_open and not learner.state.has_left:
                     self.state.roster.opened(learner, now)
+                    self.state.account.on_stream_opened(event.learner_id)
                     learner.reports_preparing = event.reports_preparing
                     self._changed(learner, "report stream open")
                     self._send_drain(learner)

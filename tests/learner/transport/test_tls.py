@@ -214,7 +214,10 @@ def test_a_training_learner_reports_a_tls_failure_and_keeps_training(
         running.security = good
         running.back()
         running.wait(lambda: learner.status.online, PATIENCE_S)
-        running.wait(lambda: running.service.steps)
+        # The two connections return at different times. A report stream that opens between them
+        # is closed again and may lose a report, so the leader relies on the next one's clock.
+        learner.step(num_tokens=1)
+        running.wait(lambda: 2 in [x.clock.own_step for x in running.service.steps])
 
 
 def test_certificates_change_under_load_and_nothing_is_dropped(tmp_path: Path) -> None:

@@ -92,6 +92,15 @@ def test_unreported_steps_count_only_if_they_belong_to_the_run(previous, is_rest
     assert script.core.state.account.num_trained == work_of(script).trained == num_steps * TOKENS
 
 
+def test_steps_count_although_their_report_was_lost_with_a_stream():
+    script = trained()
+    script.feed(ev.StreamOpened(learner_id="a", incarnation=script.lives["a"]))
+    script.report("a", step=20)
+    assert work_of(script).trained == 20 * TOKENS
+    script.report("a", step=100)  # An open stream loses nothing: the script has loaded a state.
+    assert work_of(script).trained == 21 * TOKENS
+
+
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 8))), st.integers(1, 3))
 def test_coverage_is_the_union_of_the_pushes(pushes, stride):
     coverage = Coverage()
