@@ -374,12 +374,18 @@ class DataPosition:
         """
         if reader.match is None or isinstance(reader.epochs.loader, Iterator):
             return
-        if not (reader.has_dropped_batch or _has_skipped_too(reader)):
-            return  # It accumulates more batches than before, or a GradScaler skips its steps.
         skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
         most_per_step = _MANY_STEPS if reader.mark is None else reader.mark.most_per_step
-        if reader.num_given > most_per_step and reader.num_given in skipped:
+        if reader.num_given <= most_per_step or reader.num_given not in skipped:
+            return
+        if reader.has_dropped_batch or _has_skipped_too(reader):
             self._rewind(reader)
+        else:  # It may accumulate more batches than before, or a GradScaler skips its steps.
+            self._warnings.append(
+                f"before its first step, the script computed on {reader.num_given} batches, as "
+                "many as batches() had skipped. They count as trained; if the script only replays "
+                "them to find its place, pass start=0"
+            )
 
     def _rewind(self, reader: Reader[Any]) -> None:
         reader.epochs.rewind()

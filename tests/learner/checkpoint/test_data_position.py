@@ -179,11 +179,13 @@ def test_a_script_that_drops_the_trained_batches_itself_does_not_skip_twice(
     ],
 )
 def test_batches_of_a_longer_first_step_are_not_taken_for_dropped(num_steps, computed, expected):
-    batches = Process(trained(range(100), num_steps=num_steps)).batches(range(100))
+    again = Process(trained(range(100), num_steps=num_steps))
+    batches = again.batches(range(100))
     for index, batch in enumerate(islice(batches, num_steps)):
         if index in computed:
             (batch * torch.ones((), requires_grad=True)).backward()
-    assert next(batches) == expected
+    assert again.train(batches, 1) == [expected]
+    assert any("count as trained" in x for x in again.warnings) == (expected > num_steps)
 
 
 def test_a_sampler_that_gives_whole_batches_continues():
