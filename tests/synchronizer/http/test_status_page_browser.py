@@ -39,7 +39,8 @@ async def tab(tmp_path: Path) -> AsyncIterator[Tab]:
 
 
 def fleet_of(num_learners: int) -> dict[str, object]:
-    settings = make_settings(num_learners=num_learners, total_global_steps=40)
+    """Rounds wait for all learners, so that a late step does not get its own round."""
+    settings = make_settings(num_learners=num_learners, quorum=num_learners, total_global_steps=40)
     return {"settings": settings, "limits": {"pause_s": PAUSE_S}}
 
 
