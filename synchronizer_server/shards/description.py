@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.outer_registry import MissingOptimizerError
@@ -19,7 +19,12 @@ from synchronizer_server.store.run_layout import layout_from
 _DESCRIPTION_CHARS: Final = MAX_MESSAGE_BYTES - (1 << 16)
 
 _to_json = remembering_last(json.dumps)
-_from_json = remembering_last(json.loads)
+
+
+@remembering_last
+def _from_json(text: str) -> Any:  # noqa: ANN401 - unchecked JSON
+    # Without a Python hook, the parser keeps the interpreter's lock and delays the heartbeats.
+    return json.loads(text, object_hook=lambda value: value)
 
 
 def describe_run(layout: object, settings: Mapping[str, object]) -> list[pb.ShardRun]:

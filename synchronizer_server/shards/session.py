@@ -158,7 +158,6 @@ class Shard:
         if held and (self.run_id, held.layout.fingerprint, held.share, held.num_retained) == wanted:
             return held
         logger.info("this is %s, with %d parameters", share, share.num_parameters(layout))
-        warn_of_one_thread(layout, settings, share.num_shards)
         self.run_id, every = settings.run_id, self._checkpoint_every
         self.ranges = Ranges(
             layout, share, self.store, self.workers, num_retained=retained, checkpoint_every=every
@@ -326,6 +325,8 @@ class Session(Obeying):
             shard.store.open_run(settings.run_id, layout.fingerprint)
             shard.store.defers_sync = run.defers_sync
             shard.store.sync()  # the durability may have been another until now
+            if shard.ranges is None:
+                warn_of_one_thread(layout, settings, self._share.num_shards)
             return layout, settings
 
         layout, settings = await shard.workers.store.submit(open_run)
