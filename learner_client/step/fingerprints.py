@@ -49,10 +49,6 @@ class BatchFingerprints:
 
     def start(self, model: nn.Module) -> None:
         """Begins to sample, from the second step. The first may include a warm-up or compiling."""
-        from torch._dynamo.eval_frame import skip_code  # noqa: PLC0415 - a slow import
-
-        for function in (_on_event, self._on_call):
-            skip_code(function.__code__)
         # A LightningModule, for one, is never called itself.
         self._modules = {id(x) for x in (model, *model.children())}
 
@@ -86,6 +82,7 @@ class BatchFingerprints:
         self._is_sampling = bool(self._modules) and is_due
         is_visible = self._has_seen_inputs or self._num_steps == 1
         if self._is_sampling and is_visible and sys.getprofile() in (None, _on_event):
+            _hide_from_compiler()
             _thread.looking.add(self)
             _thread.num_events = 0
             sys.setprofile(_on_event)
@@ -124,6 +121,17 @@ def _on_event(frame: FrameType, event: str, _argument: object) -> None:
     elif frame.f_code is _MODULE_CALL and event == "call" and torch.is_grad_enabled():
         for each in tuple(_thread.looking):
             each._on_call(frame)
+
+
+def _hide_from_compiler() -> None:
+    """Keeps ``torch.compile`` from tracing the profile function.
+
+    Importing the compiler takes seconds, so that is left to the script. If the script does so
+    within a step, the import's own calls exceed `_MAX_EVENTS`, and the function is gone in time.
+    """
+    if skip_code := getattr(sys.modules.get("torch._dynamo.eval_frame"), "skip_code", None):
+        skip_code(_on_event.__code__)
+        skip_code(BatchFingerprints._on_call.__code__)
 
 
 def _unset_profile() -> None:

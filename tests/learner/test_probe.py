@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import pickle
+import subprocess
 import sys
 
 import pytest
@@ -165,3 +166,26 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
     probe.recorded_rate = 0.0
     assert end_step(probe).learning_rate == 0
     assert probe_of(model).after_step().learning_rate is None
+
+
+_COMPILES_LATE = """
+import sys, torch
+from learner_client.step.fingerprints import BatchFingerprints
+model, fingerprints = torch.nn.Linear(2, 2), BatchFingerprints()
+fingerprints.start(model)
+for step in range(6):
+    if step == 3:
+        assert "torch._dynamo" not in sys.modules
+        model = torch.compile(model, backend="eager", fullgraph=True)
+        assert sys.getprofile() is None
+    model(torch.rand(2))
+    known = list(fingerprints.after_step())
+    fingerprints.look_ahead()
+assert known
+assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == 1
+"""
+
+
+@pytest.mark.integration
+def test_it_leaves_the_import_of_the_compiler_to_a_script_that_compiles_later():
+    subprocess.run([sys.executable, "-c", _COMPILES_LATE], check=True)
