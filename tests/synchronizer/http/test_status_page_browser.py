@@ -99,6 +99,8 @@ async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, ta
         fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, "a", HOSTILE)
         await tab.open(viewer.page.url)
         await tab.until(shows("#warning-list", HOSTILE))
+        await tab.until(shows("#signs [data-tone=bad]", "1 of 2 live"))
+        await fleet.admin.SetQuorum(admin_pb2.SetQuorumRequest(request_id="1", quorum=1))
         await tab.until(shows("#signs [data-tone=warning]", "1 of 2 live"))
         per_fragment = (await fleet.status()).totals.tokens_merged // 4
         await tab.until(shows("#figures", f"tokens merged{per_fragment}measured"))
