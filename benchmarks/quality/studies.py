@@ -92,9 +92,8 @@ def _million() -> Contest:
     for outer, rate in ((NESTEROV, 0.00177), (ISOLOCO_WIDE, 0.000884)):
         two = job.vary(f"M = 2, {outer}", _fleet(MILLION, 2, outer, rate), RATE)
         one = two.vary(f"M = 1, {outer}", {"learners": 1}, RATE)
-        eight = two.vary(f"M = 8, {outer}", {"learners": 8}, RATE)
-        cells += [two, one, eight]
-        splits += [(two, one), (eight, one)]
+        cells += [two, one]
+        splits += [(two, one)]
     return Contest(cells, pairs={"Against one learner with the same outer optimizer": splits})
 
 
