@@ -157,7 +157,7 @@ ROUNDINGS: Final = (
 
 
 def _further() -> list[Contender]:
-    """Inner optimizers, late updates, roundings and tiles; the costly ones come last."""
+    """Inner optimizers, late updates and roundings; the costly ones come last."""
     adamw, isoloco = _SHORT, _SHORT_FOUR
     nesterov = adamw.vary("M = 4, nesterov", _NESTEROV)
     muon = adamw.vary("Muon data-parallel", {"inner_optimizer": "muon", MUON: 0.8}, MUON, RATE)
@@ -166,7 +166,6 @@ def _further() -> list[Contender]:
     cgad = late.vary("M = 4, cgad", _outer("cgad", 0.025, 0.5), OUTER_RATE, OUTER_MOMENTUM)
     return [
         *(adamw, nesterov, isoloco, late, cgad, muon, muon_fleet),
-        *(isoloco.vary(f"M = 4, isoloco, tile {x}", {"outer_tile": x}) for x in (16, 8)),
         nesterov.vary("M = 4, nesterov, tuned beta1", {}, BETA1),
         nesterov.vary("M = 4, isoloco, inner settings of nesterov", _outer("isoloco", 0.7, 0.7)),
         late.vary("M = 4, isoloco", _outer("isoloco", 0.55, 0.7), OUTER_RATE),
@@ -175,7 +174,6 @@ def _further() -> list[Contender]:
         muon_fleet.vary("M = 4, Muon, isoloco", _outer("isoloco", 0.55, 0.7), OUTER_RATE),
         *dict.fromkeys(x for pair in ROUNDINGS for x in pair),
         _FOUR_NESTEROV,
-        *(AFTER.vary(f"M = 4, isoloco, tile {x}", {"outer_tile": x}) for x in (16, 128)),
         _EIGHT_NESTEROV,
     ]
 
