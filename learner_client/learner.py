@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
+from learner_client.automatic import guesses_among
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -35,9 +36,11 @@ from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.participant import Participant, Step
+from learner_client.services import termination
+from learner_client.services.hooks import StepHooks, optimizer_options
+from learner_client.services.schedule import GlobalSchedule
+from learner_client.services.script import ScriptWarning
 from learner_client.session import Session, View
-from learner_client.step import termination
-from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
 
@@ -107,8 +110,12 @@ class Learner(Participant):
             ``DILOCO_FINGERPRINTS`` adds to them and overrides them.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
+        automatic: what the learner does by itself: ``all``, ``declared`` (no guesses about the
+            script) or ``none``, followed by any ``+NAME`` or ``-NAME``; see docs/automatic.md. It
+            applies after ``DILOCO_AUTOMATIC``, whose default is ``all``.
         exit_on_sigterm: whether to raise ``SystemExit`` at the end of the ``with`` block after
-            SIGTERM, so that the code after it does not take the training as complete.
+            SIGTERM, so that the code after it does not take the training as complete. By default
+            it does, unless the guess ``script_ending`` finds that this code expects a stop.
         security: TLS and authentication settings.
         connections: TCP connections that carry a push or update of 4 MiB or more, at most 8. The
             default, 0, uses several only if the round trip takes 20 ms or longer.
@@ -150,7 +157,7 @@ class Learner(Participant):
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
         merged_buffers: str | Collection[str] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
-        check_updates: bool | Literal["strict"] = True,
+        check_updates: bool | Literal["strict"] | None = None,
         inner_state: InnerState | None = None,
         recover: str | None = None,
         checkpoints: str | Path | Url | None = None,
@@ -160,7 +167,8 @@ class Learner(Participant):
         labels: Mapping[str, str] | None = None,
         fingerprints: Mapping[str, str] | None = None,
         join_timeout_s: float | None = 300.0,
-        exit_on_sigterm: bool = True,
+        automatic: str | Collection[str] | None = None,
+        exit_on_sigterm: bool | None = None,
         security: Security | None = None,
         connections: int | None = None,
         metrics_address: str | None = None,
@@ -191,6 +199,8 @@ class Learner(Participant):
             labels=labels,
             fingerprints=fingerprints,
             join_timeout_s=join_timeout_s,
+            automatic=automatic,
+            check_updates=check_updates,
             exit_on_sigterm=exit_on_sigterm,
             security=security,
             connections=connections,
@@ -204,9 +214,15 @@ class Learner(Participant):
             runtime=runtime,
         )
         hooks = StepHooks(model, optimizer, tokens_per_step, weight_copies)
-        super().__init__(options, hooks, GlobalSchedule(scheduler, scheduler_steps), rank=0)
         copies = optimizer_options(inner_state, hooks, weight_copies)
-        self._probe.attach(model, copies.get("optimizers", ()))
+        super().__init__(
+            options,
+            hooks,
+            GlobalSchedule(scheduler, scheduler_steps),
+            guesses_among(options.behaviors),
+            model=model,
+            optimizers=copies.get("optimizers", ()),
+        )
         if isinstance(model, nn.Module):
             if copies["weight_copies"] is None:
                 check_single_engine(model)
@@ -216,7 +232,7 @@ class Learner(Participant):
                 model,
                 embedding_names=own_names(model, embedding_names),
                 frozen_weights=options.frozen_weights,
-                check_updates=check_updates,
+                check_updates=check_updates or "stale_weights" in options.behaviors,
                 **copies,
             )
         if isinstance(model, ModuleParameters):
@@ -275,8 +291,8 @@ class Learner(Participant):
         self._root.states.settle()
         return work(self._root)
 
-    def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
-        self._step_session(step, [note], warnings)
+    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
+        self._step_session(step, [note])
         return termination.is_requested()
 
     def _align_copies(self) -> None:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.security.credentials import Security
@@ -14,6 +15,7 @@ from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.urls import Url
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
+from learner_client.config.automatic import select
 from learner_client.config.environment import ScriptSettings, read_environment
 from learner_client.config.settings import ClientSettings, check_connections
 from learner_client.core.connection import Change
@@ -22,6 +24,9 @@ from learner_client.monitoring.journal import LearnerJournal
 from learner_client.sync.local import local_settings
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
+
+_UPDATE_CHECKS: Final = frozenset({"stale_weights", "undone_updates", "equal_replicas"})
+"""The guesses that ``check_updates`` turns on or off."""
 
 
 @dataclass(kw_only=True)
@@ -34,6 +39,7 @@ class LearnerOptions:
     Attributes:
         client: the settings, in which the arguments on checkpoints have replaced the variables.
         is_local: whether the learner trains alone.
+        behaviors: the names of the services and guesses that are on.
 
     Raises:
         UsageError: an argument or a variable is invalid.
@@ -55,7 +61,9 @@ class LearnerOptions:
     labels: Mapping[str, str] | None = None
     fingerprints: Mapping[str, str] | None = None
     join_timeout_s: float | None = 300.0
-    exit_on_sigterm: bool = True
+    automatic: str | Collection[str] | None = None
+    check_updates: bool | str | None = None
+    exit_on_sigterm: bool | None = None
     security: Security | None = None
     connections: int | None = None
     metrics_address: str | None = None
@@ -68,6 +76,7 @@ class LearnerOptions:
     runtime: Runtime | None = None
     client: ScriptSettings = field(init=False)
     is_local: bool = field(init=False)
+    behaviors: frozenset[str] = field(init=False)
 
     def __post_init__(self) -> None:
         self.settings = local_settings(self.mode, self.settings)
@@ -85,10 +94,24 @@ class LearnerOptions:
             setattr(self, name, getattr(self, name) or getattr(client, name))
         check_connections(self.connections or 0)
         self.fingerprints = _resolve_fingerprints(self.fingerprints or {}, client.fingerprints)
+        self.behaviors = self._select_behaviors()
 
     def load_security(self) -> Security:
         """Returns ``security``, or reads the files that the variables name."""
         return self.security or self.client.security()
+
+    def _select_behaviors(self) -> frozenset[str]:
+        """Applies the variable, then the argument, then the switches of single behaviors."""
+        names = select(self.client.automatic)
+        if self.automatic is not None:
+            names = select(self.automatic, names)
+        if not self.client.check_batches:
+            names -= {"same_batches"}
+        if self.check_updates is not None:
+            names = names | _UPDATE_CHECKS if self.check_updates else names - _UPDATE_CHECKS
+        if self.exit_on_sigterm is not None:
+            names -= {"script_ending"}
+        return names | {"signals"} if self.exit_on_sigterm else names
 
     def _read_settings(self, environ: Mapping[str, str] | ClientSettings) -> ScriptSettings:
         if isinstance(environ, ClientSettings):

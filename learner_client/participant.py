@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 import torch
+from torch.optim import Optimizer
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -22,6 +23,7 @@ from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.training_state import TrainingState
+from learner_client.config.automatic import describe
 from learner_client.core.failures import is_own_failure
 from learner_client.data.loaders import random_samplers
 from learner_client.data.position import Arrival, DataPosition
@@ -33,14 +35,15 @@ from learner_client.model.transfers import Transfers
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
-from learner_client.session import CLOSE_S, Session, View
-from learner_client.step import termination
-from learner_client.step.batches import Batches
-from learner_client.step.hooks import GlobalSchedule, StepHooks
-from learner_client.step.probe import LoopProbe
+from learner_client.services import termination
+from learner_client.services.batches import Batches
+from learner_client.services.hooks import StepHooks
+from learner_client.services.probe import LoopProbe
+from learner_client.services.schedule import GlobalSchedule
+from learner_client.services.script import Guess, Script, ScriptWarning
+from learner_client.services.watchdog import Watchdog
+from learner_client.session import CLOSE_S, ProcessState, Session, View
 from learner_client.step.readings import StepReadings
-from learner_client.step.script_ending import ScriptEnding
-from learner_client.step.watchdog import Watchdog
 from learner_client.sync.carrier import DividedModel
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -54,8 +57,8 @@ Step = tuple[int, float | None, int | None]
 class Participant(ABC):
     """The members that ``Learner`` and ``Island`` share. In an island, every rank has one.
 
-    It does what belongs to one process: hooks, schedulers, data loaders, signals and timing. The
-    `Session` on rank 0 does the rest, and a subclass says how calls reach it.
+    It puts three layers together. The core is the `Session` on rank 0, and a subclass says how
+    calls reach it. The services and the guesses belong to each process.
     """
 
     _session: Session | None = None
@@ -66,7 +69,15 @@ class Participant(ABC):
     _has_checkpoints = _restores_itself = _has_adopted = False
 
     def __init__(
-        self, options: LearnerOptions, hooks: StepHooks, schedule: GlobalSchedule, rank: int
+        self,
+        options: LearnerOptions,
+        hooks: StepHooks,
+        schedule: GlobalSchedule,
+        guesses: Iterable[type[Guess]],
+        *,
+        model: object,
+        optimizers: Sequence[Optimizer],
+        rank: int = 0,
     ) -> None:
         self._options = options
         self._hooks = hooks
@@ -75,7 +86,7 @@ class Participant(ABC):
             schedule.watch(options.stateful.values())
         self._rank = rank
         self._position = DataPosition()
-        self._probe = LoopProbe(self._position)
+        self._probe = LoopProbe(self._position, optimizers)
         self._meter = OverheadMeter()
         self._readings = StepReadings()
         self._transfers = Transfers()  # A subclass sets those of its module.
@@ -86,12 +97,24 @@ class Participant(ABC):
             may_idle=lambda: (
                 self.finished or (not rank and self._root.exchange.is_waiting_for_data)
             ),
-            on_timeout=lambda message: self._root.warn(Reason.STALLED, message),
-            skips=self._probe.skips,
+            warn=lambda reason, message: self._script.warn(reason, message),  # noqa: PLW0108
         )
         self._termination = termination.Termination()
-        self._termination.exits = options.exit_on_sigterm
+        self._termination.exits = options.exit_on_sigterm is None or options.exit_on_sigterm
         self._supervision = contextlib.ExitStack()
+        self._script = Script(
+            options=options,
+            rank=rank,
+            model=model,
+            optimizers=optimizers,
+            position=self._position,
+            schedule=schedule,
+            probe=self._probe,
+            termination=self._termination,
+            watchdog=self._watchdog,
+        )
+        self._guesses = [create(self._script) for create in guesses]
+        self._joined_guesses = contextlib.ExitStack()
 
     def _open_session(
         self,
@@ -100,13 +123,18 @@ class Participant(ABC):
         training_state: Callable[[], TrainingState] | None = None,
     ) -> bool:
         """Creates the session of rank 0. Returns whether it has checkpoints."""
-        self._session = session = Session(
+        process = ProcessState(
+            idle_seconds=lambda: self._watchdog.idle_s,
+            is_paused=lambda: self._watchdog.is_excused,
+            is_terminated=termination.is_requested,
+            stop_signal=termination.stop_signal,
+        )
+        self._session = self._script.session = session = Session(
             self._options,
             parameters,
             registry,
-            probe=self._probe,
             meter=self._meter,
-            watchdog=self._watchdog,
+            process=process,
             training_state=training_state,
         )
         self._termination.drain = session.drain
@@ -128,7 +156,7 @@ class Participant(ABC):
         """Runs ``work`` on the session, and returns its result, a JSON value, on every rank."""
 
     @abstractmethod
-    def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
+    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
         """Brings every rank's step to `_step_session`. Returns whether the job got SIGTERM."""
 
     @abstractmethod
@@ -184,7 +212,7 @@ class Participant(ABC):
         and reported one step later, so that the GPU does not idle.
         """
         self._loss = loss.detach() if isinstance(loss, torch.Tensor) else loss
-        self._probe.skips.on_iteration(self._loss)
+        self._watchdog.activity.on_iteration(self._loss)
 
     def record_learning_rate(self, rate: float) -> None:
         """Sets the learning rate that inner steps report from now on, for warnings and plots.
@@ -248,8 +276,11 @@ class Participant(ABC):
         )
         self._num_samples = None
         self._watchdog.on_step()
-        warnings = self._position.on_step(self.local_step + 1)
-        is_terminated = self._send_step(step, self._position.note, warnings)
+        for guess in self._guesses:
+            guess.before_step()
+        for message in self._position.on_step(self.local_step + 1):
+            self._script.warn(Reason.DATA_NOT_RESUMED, message)
+        is_terminated = self._send_step(step, self._position.note, self._script.take_unsent())
         self._follow_run()
         self._transfers.end_boundary()
         now = time.perf_counter()
@@ -257,7 +288,8 @@ class Participant(ABC):
         self._stepped_at = now
         if is_terminated:
             self._termination.end_loop()
-        self._probe.fingerprints.look_ahead()
+        for guess in self._guesses:
+            guess.after_step()
 
     def _follow_run(self) -> None:
         """Moves the schedulers to the run's progress, which a replay needs too."""
@@ -266,13 +298,10 @@ class Participant(ABC):
         if self._session is not None and progress.total_tokens:
             self._session.exchange.trace.progressed(progress.share)
 
-    def _step_session(self, step: Step, notes: Sequence[Note], warnings: Sequence[str]) -> None:
-        for message in warnings:
-            self._root.warn(Reason.DATA_NOT_RESUMED, message)
-        self._probe.loaders = notes_of(self.local_step + 1, notes)
+    def _step_session(self, step: Step, notes: Sequence[Note]) -> None:
         if not self._has_checked_leases and self._position.num_passes is not None:
             self._check_leases()
-        self._root.step(*step)
+        self._root.step(*step, self._probe.signals(notes_of(self.local_step + 1, notes)))
 
     def _check_leases(self) -> None:
         """Warns if a loader feeds the training without taking the samples that the run leases."""
@@ -313,7 +342,12 @@ class Participant(ABC):
             SystemExit: a further loop begins after SIGTERM, and the script ignores ``draining``.
         """
         reader = self._position.add(loader, start, shuffle_seed)
-        return Batches(self._position, reader, self._may_go_on, self._probe.on_batch)
+        return Batches(self._position, reader, self._may_go_on, self._on_batch)
+
+    def _on_batch(self, batch: object) -> None:
+        self._watchdog.activity.on_iteration()
+        for guess in self._guesses:
+            guess.on_batch(batch)
 
     def resume_loader(
         self,
@@ -578,15 +612,14 @@ class Participant(ABC):
     def __enter__(self) -> Self:
         """Joins, waits for the published parameters and writes them into the model."""
         entered_at = time.perf_counter()
-        is_supervised = not self._options.is_local
-        self._ending = ScriptEnding()
+        services = () if self._options.is_local else self._options.behaviors
         with contextlib.ExitStack() as supervision:
-            if is_supervised:
-                supervision.enter_context(self._termination.handling())
+            if "signals" in services:
+                supervision.enter_context(self._termination.handling(self._script.warn))
             self._join()
             self._begin(entered_at)
-            if is_supervised:
-                self._termination.timeout_s = self._options.client.stop_timeout_s
+            self._termination.timeout_s = self._options.client.stop_timeout_s
+            if "watchdog" in services:
                 supervision.enter_context(self._watchdog.watching())
             self._supervision = supervision.pop_all()
         return self
@@ -595,7 +628,12 @@ class Participant(ABC):
         self._call("enter", Session.join)
 
     def _begin(self, entered_at: float) -> None:
+        if not self._rank:
+            _LOG.info("automatic behavior: %s", describe(self._options.behaviors))
         try:
+            for guess in self._guesses:
+                guess.on_join()
+                self._joined_guesses.callback(guess.on_leave)
             self._load_position()
             warning = self._schedule.fit(self.settings, self._view.progress)
             if warning and self._session is not None:
@@ -638,6 +676,8 @@ class Participant(ABC):
         Raises:
             SystemExit: see ``exit_on_sigterm``.
         """
+        if self._session is not None:
+            self._session.exchange.warnings.keep_for_leave()
         # After SIGTERM, all ranks raise at the same step boundary.
         is_stop = kind in (None, SystemExit, StopIteration) and termination.is_requested()
         # A run without an end can only ever be stopped, unless the script wants a final model.
@@ -647,12 +687,14 @@ class Participant(ABC):
             and not self.finished
             and bool(self.settings.has_end or self._has_adopted or kind)
         )
+        stopping = self._termination
+        must_exit = looks_complete and stopping.is_unnoticed and not stopping.expects_stop(self)
         if kind is None or is_stop:
             self.close(SCRIPT_ENDED)
         else:
             self._leave(self._reason_after(kind, error))
-        if looks_complete and not self._ending.expects_stop(self):
-            self._termination.exit_unless_noticed()
+        if must_exit:
+            stopping.exit_unless_noticed()
 
     def _reason_after(self, kind: type[BaseException] | None, error: BaseException | None) -> str:
         """Returns the reason for leaving. After an error, the last periodic checkpoint stays."""
@@ -678,6 +720,7 @@ class Participant(ABC):
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         """Leaves without meeting the other ranks."""
         with self._supervision, self.paused():
+            self._joined_guesses.close()
             self._hooks.remove()
             self._transfers.release()
             if self._session is not None:

@@ -16,6 +16,7 @@ import torch
 
 from decoupled_diloco import fault_points
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import SCRIPT_ENDED, RunProgress
 from decoupled_diloco.values.versions import Incarnation
@@ -25,6 +26,7 @@ from learner_client.checkpoint.saved_state import saved_state_from
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.core.connection import Event, State
 from learner_client.core.progress import Reminder
+from learner_client.core.reports import Signals
 from learner_client.model.module_buffers import buffers_of
 from learner_client.model.parameters import KnowsModel, Parameters
 from learner_client.model.saved_forms import export_names_of
@@ -35,12 +37,8 @@ from learner_client.monitoring.status import LearnerStatus, not_joined, status_o
 from learner_client.options import LearnerOptions
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.step import termination
 from learner_client.step.boundary import Boundary
 from learner_client.step.divergence import DivergenceGuard
-from learner_client.step.frozen_check import FrozenCheck
-from learner_client.step.probe import LoopProbe
-from learner_client.step.watchdog import Watchdog
 from learner_client.sync import join_wait
 from learner_client.sync.buffer_sync import BufferSync, Fetched
 from learner_client.sync.carrier import DividedModel, carrier_of
@@ -69,6 +67,22 @@ class View(NamedTuple):
     settings: RunSettings
 
 
+class ProcessState(NamedTuple):
+    """What the services know of this process. Any thread may call these functions.
+
+    Attributes:
+        idle_seconds: the time since the training thread last progressed; None if it is unknown.
+        is_paused: whether that thread has a reason not to step.
+        is_terminated: whether the process ends because of SIGTERM.
+        stop_signal: the name of a signal that came during training, or an empty string.
+    """
+
+    idle_seconds: Callable[[], float | None]
+    is_paused: Callable[[], bool]
+    is_terminated: Callable[[], bool]
+    stop_signal: Callable[[], str]
+
+
 class Session:
     """Connects parameters to a run. A ``Learner`` has one, and an ``Island`` has one on rank 0.
 
@@ -76,15 +90,16 @@ class Session:
         options: the resolved arguments.
         parameters: the weights, of all ranks in an island.
         registry: the state to save, of all ranks in an island. None if the optimizer is unknown.
-        probe: observes the loop.
         meter: the loop's overhead, for metrics.
-        watchdog: watches the training thread.
+        process: for heartbeats, and for the reason for leaving.
         training_state: replaces the state that goes into snapshots.
 
     Attributes:
         exchange: shared with the background thread.
         states: saves and restores.
         metrics: the Prometheus collector.
+        module: the model, or rank 0's part of it; None for other ``Parameters``.
+        frozen: the frozen parameters, as they were at the join.
 
     Raises:
         UsageError: the options are incomplete or in conflict.
@@ -93,6 +108,7 @@ class Session:
     _search: LeaderSearch | None = None
     _worker: Worker | LocalRun | None = None
     _task: asyncio.Task[None] | None = None
+    frozen: tuple[FrozenTensor, ...] = ()
     _stepped_at = 0.0
     _is_training = False
 
@@ -102,9 +118,8 @@ class Session:
         parameters: Parameters | DividedModel,
         registry: Registry | None,
         *,
-        probe: LoopProbe,
         meter: OverheadMeter,
-        watchdog: Watchdog,
+        process: ProcessState,
         training_state: Callable[[], TrainingState] | None,
     ) -> None:
         client = options.client
@@ -115,6 +130,7 @@ class Session:
         security = options.load_security()
         self._options = options
         self._meter = meter
+        self._process = process
         self._identity = Identity(
             learner_id=name,
             run_id=options.run_id or "",
@@ -133,15 +149,14 @@ class Session:
             name,
             on_change=self._monitor.on_change,
             is_divided=isinstance(parameters, DividedModel),
-            idle_seconds=lambda: watchdog.idle_s,
-            is_paused=lambda: watchdog.is_excused,
+            idle_seconds=process.idle_seconds,
+            is_paused=process.is_paused,
         )
         self._carrier = carrier_of(parameters)
         self.metrics = LearnerCollector(name, exchange, meter, security)
         self._is_metrics_public = security.insecure or client.is_page_open
 
         self.parameters = parameters
-        self.probe = probe
         self._model = parameters if isinstance(parameters, KnowsModel) else None
         replacement = None if self._model is None else self._model.replacement
         self._boundary = Boundary(name, self._carrier, exchange, replacement)
@@ -149,7 +164,7 @@ class Session:
         buffers = buffers_of(parameters, options.merged_buffers or ())
         shared = None if options.is_local else buffers
         self._buffers = BufferSync(name, shared, exchange)
-        self._frozen_check = FrozenCheck(None if shared is None else shared.module, exchange)
+        self.module = None if buffers is None else buffers.module
         state_options = _state_options(options, registry, training_state)
         self.states = StateManager(
             name, exchange, registry, state_options, self._boundary.saved_state
@@ -219,7 +234,9 @@ class Session:
 
     # -- training loop ---------------------------------------------------------------------
 
-    def step(self, num_tokens: int, loss: float | None, num_samples: int | None) -> None:
+    def step(
+        self, num_tokens: int, loss: float | None, num_samples: int | None, signals: Signals
+    ) -> None:
         """Ends an inner step. See ``Learner.step``."""
         worker = self._running()
         began = time.perf_counter()
@@ -227,7 +244,7 @@ class Session:
             raise UsageError(Reason.CONFIG_INVALID, f"num_tokens is {num_tokens}; at least 0")
         if self.exchange.failure is not None:
             raise self.exchange.failure
-        self.exchange.record_signals(self.probe.after_step())
+        self.exchange.record_signals(signals)
         self.states.before_step()
         self._check_model()
         if has_diverged := self._divergence.needs_restore():
@@ -262,7 +279,6 @@ class Session:
         if self._model is None or self.exchange.layout is None:
             return
         self._model.check_step(self.exchange.layout)
-        self._frozen_check.on_step(self.exchange.layout)
         if self._model.replacement.were_replaced():
             self.exchange.void_progress()
         for message in self._model.replacement.take_warnings():
@@ -374,7 +390,6 @@ class Session:
         if self._worker is None:
             return
         with self._resources:
-            self.probe.fingerprints.stop()
             self._buffers.before_leaving()
             self.states.save_at_stop(
                 lambda: self._model is not None and self._model.replacement.have_changed()
@@ -394,12 +409,12 @@ class Session:
         was_training = self._is_training
         self._is_training = False
         draining = self.exchange.connection.state is State.DRAINING  # Leaving changes the state.
-        if termination.is_requested():
+        if self._process.is_terminated():
             # Launchers restart a terminated learner, but not one that an operator drained.
             reason = "SIGTERM"
             draining = False
         elif reason == SCRIPT_ENDED:
-            reason = termination.stop_signal() or reason
+            reason = self._process.stop_signal() or reason
         self._worker.stop(reason)
         if isinstance(self._worker, Worker) and not self._worker.join_thread(timeout_s):
             _LOG.warning("%s: the background thread did not end in time", self._identity.learner_id)
@@ -428,13 +443,12 @@ class Session:
         return self._worker
 
     def _new_worker(self) -> Worker | LocalRun:
-        frozen = () if self._model is None else self._model.frozen_tensors()
+        self.frozen = frozen = () if self._model is None else self._model.frozen_tensors()
         if (settings := self._options.settings) is not None:
             self.states.restore(RunFacts())
             return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self._search is not None, "a learner of a fleet"
         self._buffers.copy_initial()
-        self._frozen_check.watch(tensor.name for tensor in frozen)
         names = export_names_of(self.parameters)
         return Worker(
             exchange=self.exchange,
@@ -460,13 +474,6 @@ class Session:
             # Until the first full sync, all learners may still be loading the run's first weights.
             is_trained = self.view.global_step >= len(self.exchange.core.versions)
             self._resources.enter_context(self._model.replacement.watching(is_trained=is_trained))
-        # The leader hands out leased data, and rightly hands out a lost lease again.
-        if (
-            not self._options.is_local
-            and self._options.client.check_batches
-            and self.grant.settings.data_mode == "shards"
-        ):
-            self.probe.watch_batches(self.view.local_step)
         self._stepped_at = time.perf_counter()
         self._is_training = True
         self._monitor.journal.on_join(self.exchange)

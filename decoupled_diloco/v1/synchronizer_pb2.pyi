@@ -2454,6 +2454,7 @@ class LeaveRequest(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     FAILED_ON_FIELD_NUMBER: _builtins.int
     FAILED_AFTER_STEPS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     reason: _builtins.str
@@ -2474,6 +2475,10 @@ class LeaveRequest(_message.Message):
         and had not trained on yet.
         """
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___LearnerWarning]:
+        """The warnings that its report stream has not carried. Empty before release 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -2483,10 +2488,11 @@ class LeaveRequest(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         failed_on: _abc.Iterable[Global___DataLease] | None = ...,
         failed_after_steps: _builtins.int = ...,
+        warnings: _abc.Iterable[Global___LearnerWarning] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "failed_after_steps", b"failed_after_steps", "failed_on", b"failed_on", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "failed_after_steps", b"failed_after_steps", "failed_on", b"failed_on", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

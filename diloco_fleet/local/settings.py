@@ -40,6 +40,7 @@ from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
+from learner_client.config.automatic import select
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import ClientSettings, LauncherSettings
 from learner_client.train.presets import preset_named
@@ -190,6 +191,7 @@ class FleetSettings(LauncherSettings):
     def __post_init__(self) -> None:
         check_limits(self)
         self.slow_factors()
+        select(self.automatic)
 
     @property
     def time_to_save_s(self) -> float:

@@ -44,6 +44,8 @@ learner:
   stopTimeoutSeconds: 50
   # Makes the container fail if your command ends by itself before 90 % of the global steps.
   failIfEndedEarly: false
+  # What a learner does by itself: all, declared or none, then any +NAME or -NAME. Empty means all.
+  automatic: ""
   # The name of a Kueue LocalQueue.
   queue: ""
   # Temporary disk space in GiB at DILOCO_RUN_DIR, which is also the command's HOME.

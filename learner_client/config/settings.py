@@ -16,6 +16,7 @@ from decoupled_diloco.security.settings import SecuritySettings
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.urls import Url
 from learner_client.config.addresses import read_addresses
+from learner_client.config.automatic import select
 
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 """Values of ``recover``. See ``Learner``."""
@@ -56,6 +57,12 @@ class PassedSettings:
         "directory or URL of the fleet's snapshots; if unset, diloco run uses the run directory, "
         "and a learner with checkpoints uses the synchronizer's URL",
         Group.SAVING,
+    )
+    automatic: str = setting(
+        "all",
+        "what a learner does by itself: all, declared (no guesses about the script) or none, "
+        "followed by any +NAME or -NAME, as in declared,+same_batches",
+        Group.COMMAND,
     )
 
 
@@ -168,6 +175,7 @@ class ClientSettings(PassedSettings, SecuritySettings):
             check_site(self.site)
         check_limits(self)
         check_connections(self.connections)
+        select(self.automatic)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 from learner_client.data.loaders import length_of
 from learner_client.integrations.count import Count
-from learner_client.step.batches import Batches
+from learner_client.services.batches import Batches
 
 
 class Feed:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
-from learner_client.step.spans import Span, is_deepspeeds, span_of
+from learner_client.services.spans import Span, is_deepspeeds, span_of
 
 __all__ = ["FleetSchedule", "Span", "can_follow", "move", "span_of", "stretched"]
 

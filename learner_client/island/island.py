@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
@@ -18,7 +19,9 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
+from learner_client.automatic import guesses_among
 from learner_client.checkpoint.stateful import Stateful
+from learner_client.config.automatic import describe
 from learner_client.core.connection import State
 from learner_client.data.record import Note
 from learner_client.island.calls import Calls
@@ -39,9 +42,11 @@ from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.participant import Participant, Step
+from learner_client.services import termination
+from learner_client.services.hooks import StepHooks, optimizer_options
+from learner_client.services.schedule import GlobalSchedule
+from learner_client.services.script import ScriptWarning
 from learner_client.session import CLOSE_S, Session, View
-from learner_client.step import termination
-from learner_client.step.hooks import GlobalSchedule, StepHooks, optimizer_options
 
 _LOG = logging.getLogger(__name__)
 
@@ -92,8 +97,8 @@ class Island(Participant):
         labels: as for ``Learner``. The number of ranks is added.
         rank_timeout_s: seconds to wait for another rank.
         **options: other ``Learner`` arguments, except ``training_state``. All ranks connect with
-            ``security``, ``connections`` and ``connect``. Only rank 0 uses the others, so
-            callbacks run only there.
+            ``security``, ``connections`` and ``connect``, and need the same ``automatic``. Only
+            rank 0 uses the others, so callbacks run only there.
 
     Attributes:
         rank: this process's rank. Only rank 0 joins and reports.
@@ -127,7 +132,7 @@ class Island(Participant):
         embedding_names: Collection[str] | None = None,
         frozen_weights: Literal["auto", "shared", "fixed", "local"] | None = None,
         weight_copies: WeightCopiesAdapter | None = None,
-        check_updates: bool | Literal["strict"] = True,
+        check_updates: bool | Literal["strict"] | None = None,
         inner_state: InnerState | None = None,
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
@@ -146,8 +151,11 @@ class Island(Participant):
         labels = {"ranks": str(ranks.world_size), **(labels or {})}
         options |= {"learner_id": learner_id, "frozen_weights": frozen_weights}
         resolved = ranks.on_each(
-            lambda: LearnerOptions(stateful=stateful, labels=labels, **options)
+            lambda: LearnerOptions(
+                stateful=stateful, labels=labels, check_updates=check_updates, **options
+            )
         )
+        _check_same_behaviors(ranks, resolved)
         placement = placement or getattr(inner_state, "placement", None)
         if not (placement or weight_copies or getattr(inner_state, "weight_copies", None)):
             placement, inner_state = ranks.on_each(
@@ -158,11 +166,18 @@ class Island(Participant):
             inner_state.use_model(module)
         given = data_parallel and find_batches(ranks, (), data_parallel)
         hooks = StepHooks(module, optimizer, tokens_per_step, weight_copies)
-        super().__init__(resolved, hooks, GlobalSchedule(scheduler, scheduler_steps), ranks.rank)
+        copies = optimizer_options(inner_state, hooks, weight_copies)
+        super().__init__(
+            resolved,
+            hooks,
+            GlobalSchedule(scheduler, scheduler_steps),
+            guesses_among(resolved.behaviors),
+            model=parts_of(model)[0],
+            optimizers=copies.get("optimizers", ()),
+            rank=ranks.rank,
+        )
         self._versions: dict[int, Version] = {}
         self._notes = [Note()] * ranks.world_size
-        copies = optimizer_options(inner_state, hooks, weight_copies)
-        self._probe.attach(parts_of(model)[0], copies.get("optimizers", ()))
         with contextlib.ExitStack() as on_failure:
             self._calls = on_failure.enter_context(contextlib.closing(Calls(ranks)))
             self._parameters = IslandParameters(
@@ -175,7 +190,7 @@ class Island(Participant):
                 batches=given,
                 search=search_of(resolved),
                 frozen_weights=resolved.frozen_weights,
-                check_updates=check_updates,
+                check_updates=check_updates or "stale_weights" in resolved.behaviors,
                 **copies,
             )
             self._transfers = self._parameters.transfers
@@ -221,6 +236,7 @@ class Island(Participant):
     def close(self, reason: str = "done", timeout_s: float = CLOSE_S) -> None:
         """Leaves like ``Learner.close``. All ranks must call it."""
         self._settle()
+        self._joined_guesses.close()
         if self._saves_at_stop:
             try:
                 self._ranks.meet("close")
@@ -283,7 +299,7 @@ class Island(Participant):
         self._parameters.replicas.look_ahead()
         return result
 
-    def _send_step(self, step: Step, note: Note, warnings: list[str]) -> bool:
+    def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
         self._settle()
         starts = None if note.starts == self._sent_starts else note.starts
         self._sent_starts = note.starts
@@ -310,7 +326,8 @@ class Island(Participant):
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.
         if any(requests):
             termination.request()
-        self._step_session(summed(steps, self._batches), self._notes, max(warnings, key=len))
+        self._script.relay(itertools.chain.from_iterable(warnings))
+        self._step_session(summed(steps, self._batches), self._notes)
         if termination.is_requested():
             self._root.drain()
         return self._state()
@@ -359,3 +376,14 @@ class Island(Participant):
         if state["is_terminated"]:
             termination.request()
         return bool(state["is_terminated"])
+
+
+def _check_same_behaviors(ranks: Ranks, options: LearnerOptions) -> None:
+    """Some guesses are collectives, so ranks that differ in them would hang."""
+    values = ranks.share(describe(options.behaviors))
+    if (other := next((i for i, x in enumerate(values) if x != values[0]), None)) is not None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"automatic is {values[0]} on rank 0 and {values[other]} on rank {other}; give all "
+            "ranks the same arguments and DILOCO_* variables",
+        )

@@ -17,10 +17,15 @@ class PendingWarnings:
 
     def __init__(self) -> None:
         self._pending: deque[tuple[Reason, str]] = deque(maxlen=_MAX_PENDING)
+        self.are_kept = False
 
     def add(self, reason: Reason, message: str) -> None:
         """Queues a warning."""
         self._pending.append((reason, message[:_MAX_CHARACTERS]))
+
+    def keep_for_leave(self) -> None:
+        """Sets ``are_kept``: the stream is about to close, so warnings go with the leave."""
+        self.are_kept = True
 
     def take(self) -> Iterator[tuple[Reason, str]]:
         """Removes and yields the warnings, oldest first. Only the background thread calls it."""

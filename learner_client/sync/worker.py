@@ -11,7 +11,7 @@ import contextlib
 import logging
 import threading
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
@@ -434,9 +434,8 @@ class Worker:
                         global_step=name.global_step, reason=reason
                     )
                     yield synchronizer_pb2.ReportRequest(part_missing=missing)
-            if grant.accepts_warnings:
-                for code, message in self._exchange.warnings.take():
-                    warning = synchronizer_pb2.LearnerWarning(reason=code, message=message)
+            if grant.accepts_warnings and not self._exchange.warnings.are_kept:
+                for warning in self._take_warnings():
                     yield synchronizer_pb2.ReportRequest(warning=warning)
             report = self._exchange.take_report()
             if report is not None:
@@ -464,6 +463,10 @@ class Worker:
                 )
                 yield synchronizer_pb2.ReportRequest(heartbeat=heartbeat)
 
+    def _take_warnings(self) -> Iterator[synchronizer_pb2.LearnerWarning]:
+        for code, message in self._exchange.warnings.take():
+            yield synchronizer_pb2.LearnerWarning(reason=code, message=message)
+
     async def _leave(self, link: LearnerLink) -> None:
         """Sends Leave so that no round waits for this learner. Gives up after a short timeout."""
         grant = self._exchange.grant
@@ -477,6 +480,7 @@ class Worker:
                 clock=link.clock(),
                 failed_on=[synchronizer_pb2.DataLease(**asdict(x)) for x in data.failed_on()],
                 failed_after_steps=data.num_steps,
+                warnings=self._take_warnings(),
             )
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.errors import DilocoError, Reason, reason_of
 from decoupled_diloco.layout import Layout, TensorSpec, first_difference, layout_in
 from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, protocol_range
 from decoupled_diloco.rpc.claims import Claim, claim_from
@@ -133,6 +133,9 @@ class JoinHandler:
         """Removes a learner that leaves the run."""
         incarnation = incarnation_from(request.incarnation)
         require_current(self._engine, request.learner_id, incarnation)
+        for warning in request.warnings:
+            reason = reason_of(warning.reason)
+            self._engine.health.on_warning(request.learner_id, reason, warning.message)
         if request.failed_on:
             self._engine.handle(
                 ev.DataFailed(

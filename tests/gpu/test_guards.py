@@ -18,7 +18,7 @@ from learner_client.state.exchange import Exchange
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
-GUARDS = ("replacement.py", "survival.py", "frozen_check.py", "weight_copies.py", "devices.py")
+GUARDS = ("replacement.py", "survival.py", "frozen_changes.py", "weight_copies.py", "devices.py")
 
 
 def make_model():

@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.step import watchdog
-from learner_client.step.skips import SkippedSteps
+from learner_client.automatic.skipped_steps import SkippedSteps
+from learner_client.services import watchdog
+from tests.support.learner.bare_script import bare_script
 
 
 def test_each_pass_is_progress_once_even_if_its_frames_reuse_memory(monkeypatch):
     monkeypatch.setattr(watchdog, "id", lambda _: 0, raising=False)
     watching = watchdog.Watchdog("a", may_idle=lambda: False)
-    watching.on_step()
 
     class Model(nn.Module):
         def forward(self):
@@ -23,6 +23,8 @@ def test_each_pass_is_progress_once_even_if_its_frames_reuse_memory(monkeypatch)
 
     model = Model()
     # The interpreter specializes the first calls, which moves their instruction pointers.
+    with watching.watching():
+        pass  # This finds the code of a forward pass. The watchdog's own looks would interfere.
     assert [model() for _ in range(100)][-3:] == [[True, False]] * 3
 
 
@@ -39,16 +41,18 @@ def test_short_pass_between_two_ticks_of_an_idle_thread_is_progress(monkeypatch)
 @pytest.mark.parametrize("work", ["evaluation", "accumulation", "skipping", "nothing"])
 def test_only_a_loop_that_hangs_or_skips_becomes_idle(monkeypatch, work):
     """Each tick of the watchdog runs one iteration of the loop."""
-    model, skips, iterations = nn.Linear(2, 1), SkippedSteps(), iter(range(-3, 40))
-    skips.attach(model)
-    watching = watchdog.Watchdog("a", may_idle=lambda: False, skips=skips)
+    model, iterations = nn.Linear(2, 1), iter(range(-3, 40))
+    script = bare_script(model)
+    SkippedSteps(script).on_join()
+    watching = script.watchdog
 
     def iterate(_):
         if (index := next(iterations, None)) is not None and index < 0:
             watching.on_step()
+            watching.skips.before_step()
         elif work != "nothing":
             with torch.set_grad_enabled(work != "evaluation"):
-                skips.on_iteration()
+                watching.activity.on_iteration()
             if work == "skipping":
                 model.zero_grad()
             elif work == "accumulation":

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.integration
 SCRIPT = """
 import multiprocessing, os, signal, subprocess
 from torch.utils.data import DataLoader
-from learner_client.step.termination import Termination
+from learner_client.services.termination import Termination
 
 termination = Termination()
 termination.timeout_s = 60
@@ -33,7 +33,7 @@ with termination.handling():
 CHILDREN = """
 import multiprocessing, signal, subprocess
 from torch.utils.data import DataLoader
-from learner_client.step.termination import Termination
+from learner_client.services.termination import Termination
 
 def end_children(_):
     program = subprocess.Popen(["sleep", "600"])

@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import nn
 
+from learner_client.automatic import fingerprints
+from learner_client.automatic.same_batches import SameBatches
 from learner_client.core.openings import OPENING_STEPS
-from learner_client.data.position import DataPosition
 from learner_client.model.devices import LateCopy
-from learner_client.step import fingerprints
-from learner_client.step.probe import LoopProbe
+from tests.support.learner.bare_script import bare_script
 
 
 @dataclasses.dataclass
@@ -38,15 +38,15 @@ def draws(seed, count=OPENING_STEPS + 1, rows=3):
 
 
 def probe_of(model, optimizer=None):
-    probe = LoopProbe(DataPosition())
-    probe.attach(model, [optimizer] if optimizer else [])
-    probe.watch_batches(0)
+    probe = SameBatches(bare_script(model, [optimizer] if optimizer else []))
+    probe.on_join()
     return probe
 
 
 def end_step(probe):
-    signals = probe.after_step()
-    probe.fingerprints.look_ahead()
+    probe.before_step()
+    signals = probe.script.probe.signals()
+    probe.after_step()
     return signals
 
 
@@ -63,7 +63,7 @@ def opening_of(batches, call=lambda model, x: model(x)):
     for batch in batches:
         call(model, batch)
         opening = end_step(probe).opening
-    probe.fingerprints.stop()
+    probe.on_leave()
     return opening
 
 
@@ -130,7 +130,7 @@ def test_a_profiler_is_left_in_place_and_the_yielded_batches_serve_instead():
     expected, probe = opening_of(draws(0)), probe_of(model := Net())
     sys.setprofile(profiler := lambda *_: None)
     for batch in draws(0):
-        probe.fingerprints.on_batch(batch)
+        probe.on_batch(batch)
         model(batch)
         opening = end_step(probe).opening
     assert (opening, sys.getprofile()) == (expected, profiler)
@@ -149,7 +149,7 @@ def test_a_compiled_model_keeps_its_one_graph_and_has_an_opening(given):
     probe = probe_of(called if given == "compiled" else model)
     for batch in [x.clone() for x in draws(0, 20)] * 2:
         if given == "in a function":
-            probe.fingerprints.on_batch(batch)
+            probe.on_batch(batch)
         called(batch)
         opening = end_step(probe).opening
     assert (len(graphs), opening) == (1, opening_of(draws(0, 20))._replace(recurs=True))
@@ -163,14 +163,14 @@ def test_the_rate_is_the_highest_that_can_be_read_on_the_host_unless_one_is_reco
         group["lr"] = rate
     probe = probe_of(model, optimizer)
     assert end_step(probe).learning_rate == 0.5
-    probe.recorded_rate = 0.0
+    probe.script.probe.recorded_rate = 0.0
     assert end_step(probe).learning_rate == 0
-    assert probe_of(model).after_step().learning_rate is None
+    assert end_step(probe_of(model)).learning_rate is None
 
 
 _COMPILES_LATE = """
 import sys, torch
-from learner_client.step.fingerprints import BatchFingerprints
+from learner_client.automatic.fingerprints import BatchFingerprints
 model, fingerprints = torch.nn.Linear(2, 2), BatchFingerprints()
 fingerprints.start(model)
 for step in range(6):

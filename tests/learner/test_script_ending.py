@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from learner_client.step.script_ending import ScriptEnding
+from learner_client.automatic.script_ending import ScriptEnding
+from tests.support.learner.bare_script import bare_script
 
 SCRIPT = """
 def train():
@@ -27,10 +28,12 @@ class Stopped(contextlib.AbstractContextManager):
     state_dict = dict
 
     def __enter__(self):
-        self.ending = ScriptEnding()
+        self.script = bare_script()
+        ScriptEnding(self.script).on_join()
 
     def __exit__(self, *_):
-        self.goes_on = self.ending.expects_stop(self)
+        self.goes_on = self.script.termination.expects_stop(self)
+        assert self.script.session.warn.called == self.goes_on
 
 
 @pytest.mark.parametrize(

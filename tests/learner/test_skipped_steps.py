@@ -8,22 +8,26 @@ import pytest
 import torch
 from torch import nn
 
-from learner_client.step.skips import SkippedSteps
+from learner_client.automatic.skipped_steps import SkippedSteps
+from tests.support.learner.bare_script import bare_script
 
 
 class Loop:
     """A loop in which each call takes a second. It has taken steps of ``step_s`` seconds."""
 
     def __init__(self, step_s=1, num_steps=3, *, is_training=True):
-        self.model, self.skips = nn.Linear(2, 1).train(is_training), SkippedSteps()
-        self.skips.attach(self.model)
+        self.model = nn.Linear(2, 1).train(is_training)
+        self.skips = SkippedSteps(bare_script(self.model))
+        self.watchdog = self.skips.script.watchdog
+        self.skips.on_join()
         self.step()
         for _ in range(num_steps):
             self.backward(step_s - 1)
             self.step()
 
     def step(self):
-        self.skips.on_step()
+        self.watchdog.on_step()
+        self.skips.before_step()
         self.skips.on_tick(1.0, has_stepped=True)
 
     def wait(self, seconds, work=lambda: None):
@@ -49,7 +53,7 @@ def test_overflowing_loop_is_timed_and_given_up_until_it_steps(is_training):
 @pytest.mark.parametrize(("loss", "is_hopeless"), [(math.nan, True), (9.0, False), (None, False)])
 def test_loop_that_skips_the_backward_pass_is_given_up_only_for_a_recorded_nan(loss, is_hopeless):
     loop = Loop()
-    loop.wait(60, lambda: loop.skips.on_iteration(loss))
+    loop.wait(60, lambda: loop.watchdog.activity.on_iteration(loss))
     assert (loop.skips.seconds, loop.skips.are_hopeless()) == (57, is_hopeless)
 
 
@@ -57,7 +61,7 @@ def test_evaluation_in_the_middle_of_a_step_that_overflowed_does_not_count():
     loop = Loop()
     loop.backward(4, math.inf)
     with torch.no_grad():
-        loop.wait(500, lambda: loop.skips.on_iteration(math.nan))
+        loop.wait(500, lambda: loop.watchdog.activity.on_iteration(math.nan))
     loop.backward(2, math.inf)
     assert (loop.skips.seconds, loop.skips.are_hopeless()) == (5, False)
 

@@ -28,7 +28,7 @@ SURFACE = {
         --data-lease-length --max-outer-gradient-norm --quarantine-after --norm-bound-factor
         --loss-tolerance --stall-after-s --keep-snapshots --snapshot-timeout-s --lease-timeout-s
         --heartbeat-interval-s --heartbeat-timeout-s --push-floor-s --push-timeout-s
-        --data-cache-mb --help-all """
+        --data-cache-mb --automatic --help-all """
     + CORPUS,
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,

@@ -39,6 +39,9 @@ installed chart, which may lack these values, so each one has a fallback here.
 {{- if and .Values.command .Values.learner.failIfEndedEarly }}
 - {name: DILOCO_FAIL_IF_ENDED_EARLY, value: "true"}
 {{- end }}
+{{- with .Values.learner.automatic }}
+- {name: DILOCO_AUTOMATIC, value: {{ quote . }}}
+{{- end }}
 {{- with include "diloco.snapshots" . }}
 - {name: DILOCO_SNAPSHOTS, value: {{ quote . }}}
 {{- end }}

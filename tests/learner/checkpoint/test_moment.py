@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as schedulers
 from learner_client import load_training_state
 from learner_client.checkpoint import training_state
 from learner_client.checkpoint.transfer import OutgoingTensors
-from learner_client.step.hooks import GlobalSchedule
+from learner_client.services.schedule import GlobalSchedule
 from synchronizer_server.node.restore import restore_store
 from tests.learner.checkpoint.test_restarts_in_a_fleet import SETTINGS, Script
 from tests.support.learner.learner_kit import NAME, alone, descend, make_model

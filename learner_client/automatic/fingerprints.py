@@ -10,7 +10,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Iterator
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Final
 
 import torch
@@ -20,8 +20,8 @@ from learner_client.core.openings import OPENING_STEPS
 from learner_client.data.loaders import MAX_VALUES, checksum, thinned, values_in
 from learner_client.model.devices import LateCopy, has_streams, is_capturing
 from learner_client.model.tensors import local_tensor
+from learner_client.private_names import Warn, log_warning, private_name
 
-_MODULE_CALL: Final = nn.Module._wrapped_call_impl.__code__
 _MAX_EVENTS: Final = 100_000
 """Calls and returns after which a step's inputs are given up, which bounds the cost of looking."""
 
@@ -41,16 +41,22 @@ class BatchFingerprints:
 
     def __init__(self) -> None:
         self._modules: set[int] = set()
+        self._module_call: CodeType | None = None
         self._inputs: list[_Sample] = []
         self._yielded: list[_Sample] = []
         self._steps: deque[list[_Sample]] = deque()
         self._num_steps = 0
         self._is_sampling = self._has_seen_inputs = False
 
-    def start(self, model: nn.Module) -> None:
+    def start(self, model: nn.Module, warn: Warn = log_warning) -> None:
         """Begins to sample, from the second step. The first may include a warm-up or compiling."""
         # A LightningModule, for one, is never called itself.
         self._modules = {id(x) for x in (model, *model.children())}
+        self._module_call = private_name(
+            "torch.nn:Module._wrapped_call_impl.__code__",
+            without="only the batches that batches() yields are checked for repeats",
+            warn=warn,
+        )
 
     def stop(self) -> None:
         """Stops sampling. Idempotent."""
@@ -80,10 +86,11 @@ class BatchFingerprints:
         # If the opening comes round again, one of its steps is a multiple of their number.
         is_due = self._num_steps <= OPENING_STEPS or not self._num_steps % OPENING_STEPS
         self._is_sampling = bool(self._modules) and is_due
-        is_visible = self._has_seen_inputs or self._num_steps == 1
+        is_visible = self._module_call and (self._has_seen_inputs or self._num_steps == 1)
         if self._is_sampling and is_visible and sys.getprofile() in (None, _on_event):
             _hide_from_compiler()
             _thread.looking.add(self)
+            _thread.module_call = self._module_call
             _thread.num_events = 0
             sys.setprofile(_on_event)
 
@@ -107,6 +114,7 @@ class _Thread(threading.local):
 
     def __init__(self) -> None:
         self.looking: set[BatchFingerprints] = set()
+        self.module_call: CodeType | None = None
         self.num_events = 0
 
 
@@ -118,7 +126,7 @@ def _on_event(frame: FrameType, event: str, _argument: object) -> None:
     if _thread.num_events > _MAX_EVENTS:
         sys.setprofile(None)
     # Learners may well evaluate on the same data.
-    elif frame.f_code is _MODULE_CALL and event == "call" and torch.is_grad_enabled():
+    elif frame.f_code is _thread.module_call and event == "call" and torch.is_grad_enabled():
         for each in tuple(_thread.looking):
             each._on_call(frame)
 

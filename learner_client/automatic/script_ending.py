@@ -15,18 +15,34 @@ from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Final
 
+from decoupled_diloco.errors import Reason
+from learner_client.services.script import Guess, Script
+
 _STATES: Final = ("finished", "draining")
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
-class ScriptEnding:
-    """The source of the calling functions. It is kept, because files change during a long run."""
+class ScriptEnding(Guess):
+    """Lets the code after the ``with`` block run after SIGTERM, if it seems to expect a stop."""
 
-    def __init__(self) -> None:
-        paths = {frame.f_code.co_filename for frame in _callers()}
-        self._lines = {path: linecache.getlines(path) for path in paths}
+    name = "script_ending"
 
-    def expects_stop(self, learner: object) -> bool:
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._lines: dict[str, list[str]] = {}
+        self._keep_source()
+
+    def on_join(self) -> None:
+        """Takes over the decision at the end of the block."""
+        self._keep_source()
+        self.script.termination.expects_stop = self._expects_stop
+
+    def _keep_source(self) -> None:
+        """Keeps the source of the calling functions, because files change during a long run."""
+        for path in {frame.f_code.co_filename for frame in _callers()} - self._lines.keys():
+            self._lines[path] = linecache.getlines(path)
+
+    def _expects_stop(self, learner: object) -> bool:
         """Whether any calling function `handles_stop`. False if its source is not available."""
         for frame in _callers():
             if {*_STATES, "state_dict"}.isdisjoint(frame.f_code.co_names):
@@ -35,6 +51,12 @@ class ScriptEnding:
             variables = {**frame.f_globals, **frame.f_locals}
             with contextlib.suppress(SyntaxError):
                 if handles_stop(source, frame.f_lineno, variables, learner):
+                    self.warn(
+                        Reason.ENDING_GUESSED,
+                        "the code after the with block runs although SIGTERM has cut the training "
+                        "short, because it reads the learner's state. Pass exit_on_sigterm=False "
+                        "if it saves a checkpoint, and True if it saves a final model",
+                    )
                     return True
         return False
 

@@ -12,17 +12,20 @@ import functools
 import mmap
 import os
 import signal
+import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Final
 
-from torch.utils.data._utils import signal_handling
+from learner_client.private_names import Warn, private_name
 
 _PARENT_S: Final = 1.0
 """A signal for the whole job reaches the parent within this time."""
 _POLL_S: Final = 0.01
-
-_set_handlers: Final = signal_handling._set_worker_signal_handlers  # type: ignore[attr-defined]
+_MODULE: Final = "torch.utils.data._utils.signal_handling"
+_SETTER: Final = "_set_worker_signal_handlers"
+"""The workers of PyTorch and torchdata call this function first."""
 
 
 class SignalCount:
@@ -30,6 +33,15 @@ class SignalCount:
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, 2)
+        self._set_handlers: Callable[[], None] | None = None
+
+    def prepare_shield(self, warn: Warn) -> None:
+        """Finds the function that `hand_to_child` wraps."""
+        self._set_handlers = self._set_handlers or private_name(
+            f"{_MODULE}:{_SETTER}",
+            without="a SIGTERM that also reaches a loader's workers may cost the last checkpoint",
+            warn=warn,
+        )
 
     def set_listening(self, *, is_listening: bool) -> None:
         """States whether a learner counts them."""
@@ -45,13 +57,13 @@ class SignalCount:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         parents, self._memory = self._memory, mmap.mmap(-1, 2)
-        # The workers of PyTorch and torchdata call this first. The parent keeps the original.
-        shield = functools.partial(_shield, parents, parents[1])
-        signal_handling._set_worker_signal_handlers = shield  # type: ignore[attr-defined]
+        if self._set_handlers is not None:  # The parent keeps the original.
+            shield = functools.partial(_shield, self._set_handlers, parents, parents[1])
+            setattr(sys.modules[_MODULE], _SETTER, shield)
 
 
-def _shield(parents: mmap.mmap, num_before: int) -> None:
-    _set_handlers()
+def _shield(set_handlers: Callable[[], None], parents: mmap.mmap, num_before: int) -> None:
+    set_handlers()
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     # A thread decides, so that a worker that hangs in native code can still be terminated.

@@ -2,54 +2,54 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 import torch
 from torch import Tensor, nn
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.layout import Layout
 from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy
 from learner_client.model.parameters import plain_name
 from learner_client.model.tensors import local_tensor, sample_of
-from learner_client.state.exchange import Exchange
+from learner_client.services.script import Guess, Script
 
 _FIRST_CHECK: Final = 16
 _MIN_CHANGE: Final = 0.02
 """Relative to the weights. It is above the rounding of bf16, which unmerging an adapter leaves."""
 
 
-class FrozenCheck:
+class FrozenChanges(Guess):
     """Finds learned state among the frozen parameters, such as a codebook or averaged weights.
 
-    It reads samples at the first inner step, and then at ever longer intervals.
-
-    Args:
-        model: the model, or rank 0's part of it; None turns the check off.
-        exchange: receives the warning.
+    It reads samples at the first inner step, and then at ever longer intervals. In an island, it
+    reads rank 0's part of the model.
     """
 
-    def __init__(self, model: nn.Module | None, exchange: Exchange) -> None:
-        self._model = model
-        self._exchange = exchange
+    name = "frozen_changes"
+
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._model: nn.Module | None = None
         self._names: set[str] = set()
         self._first: dict[str, Tensor] = {}
         self._unread: tuple[list[str], LateCopy] | None = None
         self._num_steps = 0
 
-    def watch(self, names: Iterable[str]) -> None:
-        """Names the frozen parameters that are meant to be equal on all learners."""
-        self._names = set(names)
+    def on_join(self) -> None:
+        """Notes the frozen parameters outside the layout, which should be equal on all learners."""
+        session = self.script.session
+        if session is None or self.script.options.is_local or session.exchange.layout is None:
+            return
+        self._model = session.module
+        merged = {spec.name for spec in session.exchange.layout.tensors}
+        self._names = {tensor.name for tensor in session.frozen} - merged
 
-    def on_step(self, layout: Layout) -> None:
-        """Warns, at most once, if parameters outside the layout have changed."""
+    def before_step(self) -> None:
+        """Warns, at most once, if one of them has changed."""
         self._num_steps += 1
         self._compare()
         is_first = self._num_steps == 1
-        if is_first:
-            self._names -= {spec.name for spec in layout.tensors}
         if is_first or (self._num_steps >= _FIRST_CHECK and self._num_steps.bit_count() == 1):
             samples = self._samples()
             copy = LateCopy(samples.values())
@@ -66,7 +66,7 @@ class FrozenCheck:
         now = {name: x.float() for name, x in zip(names, copy.result(), strict=True)}
         if changed := [k for k, x in now.items() if _differ(self._first.setdefault(k, x), x)]:
             self._names, self._first = set(), {}
-            self._exchange.warn(
+            self.warn(
                 Reason.STATE_NOT_MERGED,
                 f"the frozen parameters {some_of(changed)} change in training, but the run does "
                 "not merge or export them; begin the run with "

@@ -11,12 +11,13 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Final
+from types import CodeType
+from typing import Final, Protocol
 
-from torch import nn
+import torch
 
-from decoupled_diloco.errors import EXIT_RETRY
-from learner_client.step.skips import SkippedSteps
+from decoupled_diloco.errors import EXIT_RETRY, Reason
+from learner_client.private_names import Warn, log_warning, private_name
 
 _LOG = logging.getLogger(__name__)
 
@@ -29,18 +30,54 @@ _REPORT_S: Final = 1.0
 """Time for the background thread to send the warning before the process exits."""
 _BACKSTOP_S: Final = 10.0
 _STDERR: Final = 2
-_MODULE_CALL: Final = nn.Module._call_impl.__code__
 
 _HANGS: Final = (
     "no inner step or forward pass for {:g} s, so the process exits to be restarted; its log has "
     "the threads' stacks. If the pause is intended, put it inside 'with learner.paused():' or "
     "raise DILOCO_STEP_TIMEOUT_S"
 )
-_SKIPS: Final = (
-    "every step for {:.0f} s was skipped, and the loss or the gradients are not finite, so the "
-    "process exits to be restarted from the fleet's weights. If this repeats, check its hardware "
-    "and data, or train in bf16"
-)
+
+
+class SkipTimer(Protocol):
+    """Finds a loop that works, but takes no inner step. The watchdog's thread calls it.
+
+    Attributes:
+        seconds: the training since the last step.
+        is_accumulating: whether that training is likely one long step.
+    """
+
+    @property
+    def seconds(self) -> float: ...  # noqa: D102 - described above
+
+    @property
+    def is_accumulating(self) -> bool: ...  # noqa: D102
+
+    def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
+        """Takes time that has passed outside an intended pause."""
+
+    def give_up(self) -> bool:
+        """Returns whether only a restart can help. If so, it has warned."""
+
+
+class Activity:
+    """The signs of work that the training thread gives between two steps.
+
+    Attributes:
+        num_iterations: batches and recorded losses so far.
+        num_trained: those of them that came while gradients were on.
+        loss: the newest such loss of the current step.
+    """
+
+    def __init__(self) -> None:
+        self.num_iterations = self.num_trained = 0
+        self.loss: float | torch.Tensor = 0.0
+
+    def on_iteration(self, loss: float | torch.Tensor | None = None) -> None:
+        """Takes a batch or a recorded loss."""
+        self.num_iterations += 1
+        if torch.is_grad_enabled():
+            self.num_trained += 1
+            self.loss = self.loss if loss is None else loss
 
 
 class Watchdog:
@@ -48,16 +85,17 @@ class Watchdog:
 
     Inner steps are progress. So are batches, recorded losses and forward passes, which keeps a long
     evaluation alive. Forward passes are found by sampling the thread's stack, because a hook would
-    disturb ``torch.compile``. Training whose steps are skipped is not progress; see `SkippedSteps`.
+    disturb ``torch.compile``.
 
     Args:
         name: for log lines.
         timeout_s: seconds without progress after which the process exits; 0 never exits.
         may_idle: whether the thread has a reason not to step, such as a complete run.
-        on_timeout: reports the message with which the process exits.
-        skips: observes the loop's training.
+        warn: raises a warning in the run.
 
     Attributes:
+        activity: takes the loop's batches and losses.
+        skips: if it is set, training whose steps are skipped is no progress.
         idle_s: seconds since the last progress; None before the watch begins.
         is_excused: whether the thread is in an intended pause, or has another reason not to step.
     """
@@ -68,12 +106,13 @@ class Watchdog:
         timeout_s: float = 0.0,
         *,
         may_idle: Callable[[], bool],
-        on_timeout: Callable[[str], None] = _LOG.error,
-        skips: SkippedSteps | None = None,
+        warn: Warn = log_warning,
     ) -> None:
         self._name, self._timeout_s = name, timeout_s
-        self._may_idle, self._on_timeout = may_idle, on_timeout
-        self._skips = skips or SkippedSteps()
+        self._may_idle, self._warn = may_idle, warn
+        self.activity = Activity()
+        self.skips: SkipTimer | None = None
+        self._module_call: CodeType | None = None
         self._stacks_after_s = _STACKS_AFTER_S
         self.idle_s: float | None = None
         self.is_excused = False
@@ -85,7 +124,7 @@ class Watchdog:
     def on_step(self) -> None:
         """Records an inner step of the calling thread."""
         self._thread_id, self._has_stepped = threading.get_ident(), True
-        self._skips.on_step()
+        self.activity.loss = 0.0
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -100,6 +139,12 @@ class Watchdog:
     def watching(self) -> Iterator[None]:
         """Watches the calling thread until the block ends."""
         self.on_step()
+        self._module_call = private_name(
+            "torch.nn:Module._call_impl.__code__",
+            without="forward passes do not count as progress, and a long evaluation needs "
+            "'with learner.paused():'",
+            warn=self._warn,
+        )
         done = threading.Event()
         thread = threading.Thread(
             target=self._run, args=(done,), name="diloco-watchdog", daemon=True
@@ -119,15 +164,12 @@ class Watchdog:
             self._set_backstop(is_on=not is_excused)
             has_stepped, self._has_stepped = self._has_stepped, False
             idle_s = 0.0 if has_stepped or is_excused or has_worked else idle_s + _TICK_S
-            if has_stepped or not is_excused:
-                self._skips.on_tick(_TICK_S, has_stepped=has_stepped)
-            skipped_s = 0.0 if is_excused else self._skips.seconds
-            self.idle_s = max(idle_s, 0.0 if self._skips.is_accumulating else skipped_s)
+            skipped_s = self._time_skips(has_stepped=has_stepped)
+            self.idle_s = max(idle_s, skipped_s)
             if 0 < self._timeout_s <= idle_s:
                 self._log_stacks(idle_s)
-                self._exit(_HANGS.format(self._timeout_s))
-            if 0 < self._timeout_s <= skipped_s and self._skips.are_hopeless():
-                self._exit(_SKIPS.format(skipped_s))
+                self._warn(Reason.STALLED, _HANGS.format(self._timeout_s))
+                _exit()
             if self.idle_s >= self._stacks_after_s:
                 if idle_s >= self.idle_s:
                     self._log_stacks(idle_s)
@@ -136,6 +178,18 @@ class Watchdog:
                 self._stacks_after_s *= 2  # A pause that the loop makes regularly is logged once.
         self._set_backstop(is_on=False)
 
+    def _time_skips(self, *, has_stepped: bool) -> float:
+        """Returns the seconds of skipped steps, and exits if they exceed the timeout."""
+        if (skips := self.skips) is None:
+            return 0.0
+        if has_stepped or not self.is_excused:
+            skips.on_tick(_TICK_S, has_stepped=has_stepped)
+        if self.is_excused:
+            return 0.0
+        if 0 < self._timeout_s <= skips.seconds and skips.give_up():
+            _exit()
+        return 0.0 if skips.is_accumulating else skips.seconds
+
     def _watch_tick(self, done: threading.Event, idle_s: float) -> bool | None:
         """Waits for one tick. Returns whether the thread has worked, or None once it is done."""
         end, has_run = time.monotonic() + _TICK_S, False
@@ -143,7 +197,7 @@ class Watchdog:
             if done.wait(_IDLE_LOOK_S if idle_s >= _IDLE_AFTER_S and not has_run else left_s):
                 return None
             has_run = has_run or self._has_stepped or self._runs_model()
-        before, self._num_iterations = self._num_iterations, self._skips.num_iterations
+        before, self._num_iterations = self._num_iterations, self.activity.num_iterations
         return has_run or before != self._num_iterations
 
     def _set_backstop(self, *, is_on: bool) -> None:
@@ -160,7 +214,7 @@ class Watchdog:
         top = sys._current_frames().get(self._thread_id)
         frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
         before, self._position = self._position, [(id(x), x.f_lasti) for x in frames]
-        call = next((x for x in frames if x.f_code is _MODULE_CALL), None)
+        call = next((x for x in frames if x.f_code is self._module_call), None)
         if call is None:
             return False
         # The next pass may reuse the addresses of these frames, and holding them would keep their
@@ -179,7 +233,7 @@ class Watchdog:
             "%s: no progress for %.0f s; its threads are at:\n%s", self._name, idle_s, stacks
         )
 
-    def _exit(self, message: str) -> None:
-        self._on_timeout(message)
-        time.sleep(_REPORT_S)
-        os._exit(EXIT_RETRY)
+
+def _exit() -> None:
+    time.sleep(_REPORT_S)
+    os._exit(EXIT_RETRY)

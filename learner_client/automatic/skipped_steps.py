@@ -6,10 +6,11 @@ import math
 from collections import deque
 from typing import Final
 
-import torch
 from torch import Tensor, nn
 
+from decoupled_diloco.errors import Reason
 from learner_client.model.tensors import local_tensor
+from learner_client.services.script import Guess, Script
 
 _LOOK_AFTER_STEPS: Final = 3
 _LOOK_AFTER_START_S: Final = 60.0
@@ -20,22 +21,22 @@ _READ_EVERY_S: Final = 30.0
 """The values of an accumulation are rarely read, because that waits for the GPU."""
 
 
-class SkippedSteps:
+class SkippedSteps(Guess):
     """Times how long a loop has been training without an inner step.
 
     Training shows as new gradients, recorded losses or batches, in the model's mode of its last
     step. The watchdog's thread looks for these signs, and only once a step is overdue. A healthy
     loop therefore pays nothing. All times are in seconds.
-
-    Attributes:
-        num_iterations: batches and recorded losses so far, also those of evaluations.
     """
 
-    def __init__(self) -> None:
-        self._model: nn.Module | None = None
+    name = "skipped_steps"
+
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._activity = script.watchdog.activity
+        # Only an ``nn.Module`` shows its gradients.
+        self._model = script.model if isinstance(script.model, nn.Module) else None
         self._parameters: list[Tensor] = []
-        self._loss: float | Tensor = 0.0
-        self.num_iterations = self._num_calls = 0
         self._was_training = False
         self._steps_s: deque[float] = deque(maxlen=3)
         self._has_begun = False
@@ -47,22 +48,16 @@ class SkippedSteps:
         self._num_discards = 0
         self._has_grown = self._has_overflowed = False
 
-    def attach(self, model: object) -> None:
-        """Names the loop's model. Only an ``nn.Module`` shows its gradients."""
-        if isinstance(model, nn.Module):
-            self._model, self._parameters = model, [x for x in model.parameters() if x.is_leaf]
+    def on_join(self) -> None:
+        """Lets the watchdog time the skipped steps."""
+        if self._model is not None:
+            self._parameters = [x for x in self._model.parameters() if x.is_leaf]
+        self.before_step()
+        self.script.watchdog.skips = self
 
-    def on_iteration(self, loss: float | Tensor | None = None) -> None:
-        """Takes a batch or a recorded loss, on the training thread."""
-        self.num_iterations += 1
-        if torch.is_grad_enabled():
-            self._num_calls += 1
-            self._loss = self._loss if loss is None else loss
-
-    def on_step(self) -> None:
-        """Takes an inner step, on the training thread."""
+    def before_step(self) -> None:
+        """Notes the mode in which the model trains."""
         self._was_training = self._model is not None and self._model.training
-        self._loss = 0.0
 
     def on_tick(self, tick_s: float, *, has_stepped: bool) -> None:
         """Takes time that has passed outside an intended pause. The first tick is the start."""
@@ -98,9 +93,20 @@ class SkippedSteps:
             return False
         return not self._are_finite()
 
+    def give_up(self) -> bool:
+        """Warns and returns True if the steps `are_hopeless`."""
+        if are_hopeless := self.are_hopeless():
+            self.warn(
+                Reason.STALLED,
+                f"every step for {self.seconds:.0f} s was skipped, and the loss or the gradients "
+                "are not finite, so the process exits to be restarted from the fleet's weights. If "
+                "this repeats, check its hardware and data, or train in bf16",
+            )
+        return are_hopeless
+
     def _are_finite(self) -> bool:
         gradients = (local_tensor(x) for p in self._parameters if (x := p.grad) is not None)
-        return math.isfinite(self._loss) and all(x.sum().isfinite() for x in gradients)
+        return math.isfinite(self._activity.loss) and all(x.sum().isfinite() for x in gradients)
 
     def _is_overdue(self) -> bool:
         due_s = _LOOK_AFTER_STEPS * min(self._steps_s) if self._steps_s else _LOOK_AFTER_START_S
@@ -111,7 +117,7 @@ class SkippedSteps:
             return False
         gradients = (x for p in self._parameters if (x := p.grad) is not None)
         versions = {id(x): local_tensor(x)._version for x in gradients}
-        before, self._signs = self._signs, (self._num_calls, versions)
+        before, self._signs = self._signs, (self._activity.num_trained, versions)
         changes = [versions.get(key, -1) - version for key, version in before[1].items()]
         self._has_grown |= any(x > 0 for x in changes)
         self._num_discards += any(x < 0 for x in changes)

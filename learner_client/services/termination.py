@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import logging
 import os
 import signal
@@ -16,7 +17,8 @@ from typing import Final
 
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
-from learner_client.step.loader_workers import SignalCount
+from learner_client.private_names import Warn, log_warning
+from learner_client.services.loader_workers import SignalCount
 
 _LOG = logging.getLogger(__name__)
 
@@ -42,6 +44,8 @@ class Termination:
         timeout_s: seconds that the script gets to end. It is 0 until there is training to save.
         exits: whether `exit_unless_noticed` may raise.
         is_noticed: whether the script has seen the request, and so ends its loop by itself.
+        expects_stop: takes the learner at the end of the block, and returns whether the code after
+            it should run although the script has not seen the request.
     """
 
     def __init__(
@@ -51,11 +55,14 @@ class Termination:
         self.timeout_s = 0.0
         self.exits = True
         self.is_noticed = False
+        self.expects_stop: Callable[[object], bool] = lambda _learner: False
         self._was_asked = False
 
     @contextlib.contextmanager
-    def handling(self) -> Iterator[None]:
+    def handling(self, warn: Warn = log_warning) -> Iterator[None]:
         """Handles SIGTERM until the block ends, unless the script handles or ignores it."""
+        _watch_forks()
+        _count.prepare_shield(warn)
         _handlers.append(self)
         # Python allows only the main thread to install a handler.
         if _is_main_thread():
@@ -83,9 +90,14 @@ class Termination:
             raise SystemExit(EXIT_TERMINATED)
         self._was_asked = True
 
+    @property
+    def is_unnoticed(self) -> bool:
+        """Whether `exit_unless_noticed` would raise."""
+        return self.exits and is_requested() and not self.is_noticed
+
     def exit_unless_noticed(self) -> None:
         """Raises ``SystemExit`` after a request that the script has not seen."""
-        if self.exits and is_requested() and not self.is_noticed:
+        if self.is_unnoticed:
             _LOG.warning(
                 "the rest of the script is skipped after SIGTERM, so that it does not take the "
                 "training as complete; if it saves a checkpoint, pass exit_on_sigterm=False"
@@ -260,6 +272,9 @@ def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-os.register_at_fork(
-    before=_block_signal, after_in_parent=_unblock_signal, after_in_child=_forget_in_child
-)
+@functools.cache
+def _watch_forks() -> None:
+    """Registers the fork handlers once, because Python cannot remove them."""
+    os.register_at_fork(
+        before=_block_signal, after_in_parent=_unblock_signal, after_in_child=_forget_in_child
+    )

@@ -1,0 +1,26 @@
+"""Guesses about what a script means. Neither the core nor the services import them.
+
+Each module that `GUESSES` names has one `Guess` class, such as ``ScriptEnding`` in
+``script_ending``. It is imported only if it is selected.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+from collections.abc import Collection
+
+from learner_client.config.automatic import GUESSES
+from learner_client.services.script import Guess
+
+
+def guesses_among(names: Collection[str]) -> list[type[Guess]]:
+    """Returns the classes of the selected guesses, in the order in which their hooks run."""
+    present = (x for x in GUESSES if importlib.util.find_spec(f"{__name__}.{x}"))
+    return [_class_of(name) for name in present if name in names]
+
+
+def _class_of(name: str) -> type[Guess]:
+    module = importlib.import_module(f"{__name__}.{name}")
+    found: type[Guess] = getattr(module, name.title().replace("_", ""))
+    return found

@@ -1,0 +1,55 @@
+"""Samples the model's inputs, so that the leader can warn of equal or replayed batches."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from learner_client.automatic.fingerprints import BatchFingerprints
+from learner_client.core.openings import OpeningRecorder
+from learner_client.services.script import Guess, Script
+
+
+class SameBatches(Guess):
+    """Reports the opening of this process's batches. In an island, only rank 0 does."""
+
+    name = "same_batches"
+
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._fingerprints = BatchFingerprints()
+        self._recorder: OpeningRecorder | None = None
+
+    def on_join(self) -> None:
+        """Begins to sample. Only an ``nn.Module`` shows its batches."""
+        session, model = self.script.session, self.script.model
+        if session is None or self.script.options.is_local or not isinstance(model, nn.Module):
+            return
+        # The leader hands out leased data, and rightly hands out a lost lease again.
+        if session.view.settings.data_mode == "shards":
+            self._recorder = OpeningRecorder(session.view.local_step)
+            self._fingerprints.start(model, self.script.warn)
+
+    def on_batch(self, batch: object) -> None:
+        """Keeps a sample, in case the model's inputs cannot be seen."""
+        self._fingerprints.on_batch(batch)
+
+    def before_step(self) -> None:
+        """Puts the opening into the step's report, and the learner's first into its checkpoints."""
+        if (recorder := self._recorder) is None:
+            return
+        for fingerprint in self._fingerprints.after_step():
+            recorder.observe(fingerprint)
+        if recorder.is_done:
+            self._fingerprints.stop()
+        position, own = self.script.position, recorder.opening
+        if own is not None and position.first_opening in (None, own._replace(recurs=False)):
+            position.first_opening = own
+        self.script.probe.opening = own
+
+    def after_step(self) -> None:
+        """Waits for the next forward pass."""
+        self._fingerprints.look_ahead()
+
+    def on_leave(self) -> None:
+        """Removes the profile function."""
+        self._fingerprints.stop()

@@ -1,0 +1,84 @@
+"""The names of a learner's automatic behaviors, and the setting that selects them.
+
+docs/automatic.md describes each one.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+from typing import Final
+
+from decoupled_diloco.errors import Reason, UsageError
+
+SERVICES: Final = ("signals", "watchdog", "data_position")
+"""They act on what the script declares or the run has recorded."""
+
+GUESSES: Final = (
+    "script_ending",
+    "similar_data",
+    "data_by_steps",
+    "double_skip",
+    "schedule_length",
+    "fine_tuning",
+    "trainer_stages",
+    "stale_weights",
+    "undone_updates",
+    "weight_copies",
+    "equal_replicas",
+    "frozen_changes",
+    "same_batches",
+    "skipped_steps",
+)
+"""They infer what a script means. Each is a module of ``learner_client.automatic``."""
+
+_LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": SERVICES, "none": ()}
+
+
+def select(entries: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> frozenset[str]:
+    """Returns the names that a value of ``automatic`` selects.
+
+    Args:
+        entries: levels, ``+NAME`` and ``-NAME``, in a list or separated by commas. They apply in
+            their order. An empty list means ``none``.
+        base: the names before the first entry.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for any other entry.
+    """
+    if not isinstance(entries, Iterable):
+        raise _invalid(entries, "")
+    text = entries if isinstance(entries, str) else ",".join(map(str, entries)) or "none"
+    names = set(base)
+    for entry in text.lower().replace(",", " ").split():
+        sign, name = entry[0], entry[1:].replace("-", "_")
+        if entry in _LEVELS:
+            names = set(_LEVELS[entry])
+        elif sign == "+" and name in _LEVELS["all"]:
+            names.add(name)
+        elif sign == "-" and name in _LEVELS["all"]:
+            names.discard(name)
+        else:
+            raise _invalid(text, entry)
+    return frozenset(names)
+
+
+def describe(names: frozenset[str]) -> str:
+    """Returns the shortest value of ``automatic`` that selects these names."""
+    level = min(_LEVELS, key=lambda x: len(names.symmetric_difference(_LEVELS[x])))
+    changed = (x for x in _LEVELS["all"] if (x in names) != (x in _LEVELS[level]))
+    return ",".join([level, *(f"{'+' if x in names else '-'}{x}" for x in changed)])
+
+
+def _invalid(value: object, entry: str) -> UsageError:
+    close = difflib.get_close_matches(entry.lstrip("+-"), [*_LEVELS, *_LEVELS["all"]], n=1)
+    if not close:
+        names = ", ".join(_LEVELS["all"])
+        remedy = f"give all, declared or none, and then +NAME or -NAME for any of: {names}"
+    elif close[0] in _LEVELS:
+        remedy = f"did you mean {close[0]}?"
+    else:
+        remedy = f"write +{close[0]} to add that behavior, or -{close[0]} to remove it"
+    return UsageError(
+        Reason.CONFIG_INVALID, f"automatic is {value!r}; {remedy}", setting="automatic"
+    )

@@ -1,0 +1,39 @@
+"""Looks up other libraries' private names when they are needed, since any release may drop one."""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+from collections.abc import Callable
+from typing import Any, Final
+
+from decoupled_diloco.errors import Reason
+
+_LOG: Final = logging.getLogger("learner_client")
+
+Warn = Callable[[Reason, str], None]
+
+
+def log_warning(reason: Reason, message: str) -> None:
+    """A `Warn` for code that has no run to send the warning to."""
+    _LOG.warning("%s: %s", reason, message)
+
+
+def private_name(path: str, *, without: str, warn: Warn = log_warning) -> Any:  # noqa: ANN401
+    """Returns an object of another library. If it is gone, warns and returns None.
+
+    Args:
+        path: as in ``torch.nn:Module._call_impl``.
+        without: the consequence of its absence, as a clause.
+        warn: raises the warning.
+    """
+    try:
+        return pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        library = path.replace(":", ".").partition(".")[0]
+        warn(
+            Reason.FEATURE_DISABLED,
+            f"this version of {library} lacks {path.replace(':', '.')}, so {without}; upgrade "
+            f"decoupled-diloco, or install the {library} of its lock file",
+        )
+        return None

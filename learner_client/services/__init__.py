@@ -1,0 +1,1 @@
+"""Conveniences that act only on what the script declares or the run has recorded."""

@@ -1,0 +1,117 @@
+"""Ends an inner step whenever the optimizer that the script has named takes one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.model.inner_state import OptimizerState
+from learner_client.model.optimizers import hookable_layers
+from learner_client.model.weight_copies import WeightCopiesAdapter
+
+
+class StepHooks:
+    """Ends an inner step whenever the last of the optimizers has stepped.
+
+    Attributes:
+        inner_state: the optimizers' state, or None if there is no optimizer to hook.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT`` for conflicting ``Learner`` arguments, and the errors of
+            ``OptimizerState``.
+    """
+
+    def __init__(
+        self,
+        model: object,
+        optimizer: Optimizer | Sequence[Optimizer] | None,
+        tokens_per_step: int | Callable[[], int | Tensor] | None,
+        weight_copies: WeightCopiesAdapter | None,
+    ) -> None:
+        if (optimizer is None) != (tokens_per_step is None):
+            raise _conflict(
+                "give optimizer and tokens_per_step together, since merges are weighted by tokens; "
+                "or neither, and call learner.step(num_tokens=...) after each optimizer step"
+            )
+        self.inner_state: OptimizerState | None = None
+        if optimizer is not None:
+            if not isinstance(model, nn.Module):
+                raise _conflict("optimizers are hooked for an nn.Module only; call learner.step")
+            self.inner_state = OptimizerState(model, optimizer, weight_copies=weight_copies)
+            last = self.inner_state.optimizers[-1]
+            self._layers = hookable_layers(last)
+            if not self._layers:
+                raise _conflict(
+                    f"{type(last).__name__} runs no step hooks; leave out optimizer and "
+                    "tokens_per_step, pass inner_state=OptimizerState(model, optimizer), and call "
+                    "learner.step(num_tokens=...) after each optimizer step"
+                )
+        self._tokens = tokens_per_step or 0
+        if not callable(self._tokens) and self._tokens < 0:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"tokens_per_step is {self._tokens}; at least 0"
+            )
+        self._handles: list[RemovableHandle] = []
+        self._num_groups = 0
+        self._stepping: int | None = None
+
+    def attach(self, step: Callable[[int | Tensor], None]) -> None:
+        """Calls ``step`` with the tokens of every inner step from now on."""
+        state = self.inner_state
+        if state is None:
+            return
+
+        # The outermost layer that steps ends the inner step. That is not always the wrapper:
+        # SAM's second_step calls only the optimizer inside.
+        def before(optimizer: Optimizer, *_: object) -> None:
+            num_groups = sum(len(getattr(x, "param_groups", ())) for x in state.optimizers)
+            if num_groups != self._num_groups:
+                state.check()
+            self._num_groups = num_groups
+            depth = self._layers.index(optimizer)
+            self._stepping = depth if self._stepping is None else min(depth, self._stepping)
+
+        def after(optimizer: Optimizer, *_: object) -> None:
+            # An optimizer whose step calls that of its base class runs its hooks twice.
+            if self._stepping == self._layers.index(optimizer):
+                self._stepping = None
+                step(self._tokens() if callable(self._tokens) else self._tokens)
+
+        uncompiled: Callable[..., Callable[..., None]] = torch.compiler.disable
+        for layer in self._layers:
+            self._handles.append(layer.register_step_pre_hook(uncompiled(before)))
+            self._handles.append(layer.register_step_post_hook(uncompiled(after)))
+
+    def remove(self) -> None:
+        """Removes the hooks. Idempotent."""
+        while self._handles:
+            self._handles.pop().remove()
+
+    def check_unhooked(self) -> None:
+        """Raises ``CONFIG_CONFLICT`` if ``learner.step`` is called while hooks are attached."""
+        if self._handles:
+            raise _conflict(
+                "optimizer.step is hooked, so learner.step would count this step twice; leave out "
+                "the call, or optimizer and tokens_per_step"
+            )
+
+
+def optimizer_options(
+    inner_state: object, hooks: StepHooks, weight_copies: WeightCopiesAdapter | None
+) -> dict[str, Any]:
+    """Returns the arguments with which ``ModuleParameters`` finds the optimizers' weight copies."""
+    for state in (hooks.inner_state, inner_state):
+        if isinstance(state, OptimizerState):
+            copies = state.weight_copies if weight_copies is None else weight_copies
+            return {"optimizers": state.optimizers, "weight_copies": copies}
+    return {"weight_copies": weight_copies}
+
+
+def _conflict(message: str) -> UsageError:
+    return UsageError(Reason.CONFIG_CONFLICT, message)

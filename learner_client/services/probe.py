@@ -1,0 +1,58 @@
+"""Collects the figures of a training loop by which the leader compares the learners."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decoupled_diloco.values.openings import Opening
+from learner_client.core.reports import LoaderNotes, Signals
+from learner_client.data.position import DataPosition
+
+
+class LoopProbe:
+    """Reads the learning rate and the epochs of each inner step. In an island, rank 0's count.
+
+    Args:
+        position: counts the passes over the data.
+        optimizers: those that the script has named.
+
+    Attributes:
+        recorded_rate: a learning rate to report instead of the optimizers'.
+        recorded_epochs: passes over the data to report instead of the loaders'.
+        opening: the first batches of this process, if they are known.
+    """
+
+    def __init__(self, position: DataPosition, optimizers: Sequence[Optimizer] = ()) -> None:
+        self.recorded_rate: float | None = None
+        self.recorded_epochs: float | None = None
+        self.opening: Opening | None = None
+        self._position = position
+        self._optimizers = optimizers
+
+    def signals(self, loaders: LoaderNotes | None = None) -> Signals:
+        """Describes an inner step. Call it before the schedulers advance.
+
+        Args:
+            loaders: the record of all ranks' loaders after this step.
+        """
+        rate = self._highest_rate() if self.recorded_rate is None else self.recorded_rate
+        epochs = self._position.num_passes if self.recorded_epochs is None else self.recorded_epochs
+        first = self._position.first_opening
+        return Signals(
+            rate, self.opening, None if first == self.opening else first, loaders, epochs
+        )
+
+    def _highest_rate(self) -> float | None:
+        """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""
+        groups = (x for each in self._optimizers for x in getattr(each, "param_groups", ()))
+        given = (group.get("lr") for group in groups)
+        readable = (x for x in given if isinstance(x, int | float) or _is_host_scalar(x))
+        return max(filter(math.isfinite, map(float, readable)), default=None)
+
+
+def _is_host_scalar(value: object) -> bool:
+    return isinstance(value, Tensor) and value.is_cpu and value.numel() == 1

@@ -1,0 +1,31 @@
+"""A `Script` without a run, for tests of single guesses."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from learner_client.data.position import DataPosition
+from learner_client.options import LearnerOptions
+from learner_client.services.probe import LoopProbe
+from learner_client.services.schedule import GlobalSchedule
+from learner_client.services.script import Script
+from learner_client.services.termination import Termination
+from learner_client.services.watchdog import Watchdog
+
+
+def bare_script(model=None, optimizers=()):
+    """Its session is a mock of one that has just joined a new run with fixed shards."""
+    position, session = DataPosition(), mock.Mock()
+    session.view.settings.data_mode, session.view.local_step = "shards", 0
+    return Script(
+        options=LearnerOptions(environ={}),
+        rank=0,
+        model=model,
+        optimizers=optimizers,
+        position=position,
+        schedule=GlobalSchedule(None),
+        probe=LoopProbe(position, optimizers),
+        termination=Termination(),
+        watchdog=Watchdog("a", may_idle=lambda: False),
+        session=session,
+    )
