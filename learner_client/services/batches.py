@@ -73,6 +73,11 @@ class Batches(Generator[T, None, None]):
         return self._reader.match is not None
 
     @property
+    def is_verified(self) -> bool:
+        """Whether it `is_resumed` because it has the recorded samples, and not only by a count."""
+        return self._reader.match is not None and not self._reader.match.doubt
+
+    @property
     def num_ahead(self) -> int:
         """Batches that are fetched but not trained. A prefetching loop sets it before a step."""
         return self._reader.num_ahead
