@@ -37,7 +37,8 @@ with example(__doc__) as args:
         files = text_files(args.output)
     text = IterableDataset.from_text(files).map(tokenize, remove_columns="text")
 
-    with DilocoCallback(address=args.address, learner_id=args.learner_id) as diloco:
+    place = {"address": args.address, "learner_id": args.learner_id}
+    with DilocoCallback(automatic="declared", **place) as diloco:
         data = ShardedStream(text, diloco, samples_per_step=BATCH * training.world_size)
         trainer = Trainer(
             LlamaForCausalLM(config), training, train_dataset=data, callbacks=[diloco]

@@ -42,6 +42,7 @@ with example(__doc__) as args:
         address=args.address,
         learner_id=args.learner_id,
         count_tokens=lambda batch: len(batch) * CONTEXT,
+        automatic="declared",
     )
     trainer = Trainer(
         callbacks=[diloco],

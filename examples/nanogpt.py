@@ -61,7 +61,8 @@ data = torch.tensor(list(Path(sys.argv[1]).read_bytes()))
 model = GPT()
 optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
 
-with Learner(model, optimizer, tokens_per_step=ACCUMULATE * BATCH * BLOCK) as learner:
+tokens = ACCUMULATE * BATCH * BLOCK
+with Learner(model, optimizer, tokens_per_step=tokens, automatic="declared") as learner:
     torch.manual_seed(learner.seed(1337))  # differs by learner, and after a restart
     while not (learner.finished or learner.draining):
         for group in optimizer.param_groups:

@@ -103,7 +103,8 @@ def train(args: argparse.Namespace, device: torch.device) -> None:
     alone = RunSettings(num_learners=1, total_global_steps=args.alone)
     options = {"mode": "local", "settings": alone} if args.alone else {}
 
-    with Island(model, optimizer, tokens_per_step=args.batch * args.length, **options) as island:
+    size = args.batch * args.length
+    with Island(model, optimizer, tokens_per_step=size, automatic="declared", **options) as island:
         index, count = island.rank_shard
         sampler = DistributedSampler(training, count, index, seed=args.seed)
         pin = device.type != "cpu"

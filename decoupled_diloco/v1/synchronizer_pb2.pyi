@@ -278,6 +278,7 @@ class JoinRequest(_message.Message):
     FINGERPRINTS_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
     FOLLOWS_TOKENS_FIELD_NUMBER: _builtins.int
+    ADDED_TOKENS_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -315,6 +316,10 @@ class JoinRequest(_message.Message):
     """The datacenter that the learner is in, or empty. Its payloads may pass through that site's relay."""
     follows_tokens: _builtins.bool
     """True if the learner's schedules follow the run's total_tokens, as since release 0.5.0."""
+    added_tokens: _builtins.str
+    """A digest of the tokens that its trainer has added to the tokenizer, in which a difference is
+    only a warning. It is not among `fingerprints`, where a leader before 0.6.0 would refuse one.
+    """
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -389,10 +394,11 @@ class JoinRequest(_message.Message):
         fingerprints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         site: _builtins.str = ...,
         follows_tokens: _builtins.bool = ...,
+        added_tokens: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015

@@ -13,13 +13,19 @@ FINGERPRINTS_KEY: Final = "fingerprints"
 DETECTED_TOKENIZER: Final = "detected_tokenizer"
 """The name that integrations state by themselves. No script has asked for it, so it only warns."""
 
+DETECTED_ADDED_TOKENS: Final = "detected_added_tokens"
+"""Likewise. It has its own field in a join, and does not count towards the limit."""
+
 _MAX_COUNT: Final = 16
 _MAX_CHARACTERS: Final = 256
 
 
 def check_fingerprints(fingerprints: object) -> dict[str, str]:
     """Returns a copy of valid fingerprints. Raises UsageError CONFIG_INVALID for any others."""
-    if isinstance(fingerprints, Mapping) and len(fingerprints) <= _MAX_COUNT:
+    if (
+        isinstance(fingerprints, Mapping)
+        and len(fingerprints.keys() - {DETECTED_ADDED_TOKENS}) <= _MAX_COUNT
+    ):
         texts = (*fingerprints.keys(), *fingerprints.values())
         if all(map(_is_short_text, texts)) and "" not in fingerprints:
             return dict(fingerprints)

@@ -18,6 +18,7 @@ from decoupled_diloco.rpc.wire import (
 )
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
+from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.finder import RunFacts
 from learner_client.checkpoint.saved_state import ResumePoint
@@ -161,7 +162,12 @@ class Admission:
             site=link.identity.site,
             follows_tokens=True,
             labels=link.identity.labels,
-            fingerprints=link.identity.fingerprints,
+            fingerprints={
+                name: x
+                for name, x in link.identity.fingerprints.items()
+                if name != DETECTED_ADDED_TOKENS
+            },
+            added_tokens=link.identity.fingerprints.get(DETECTED_ADDED_TOKENS, ""),
             leases=[
                 synchronizer_pb2.DataLease(
                     lease_id=x.lease_id, epoch=x.epoch, start=x.start, stop=x.stop

@@ -7,15 +7,30 @@ from typing import Any, Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.run_identity import parent_of
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.fingerprints import DETECTED_TOKENIZER, FINGERPRINTS_KEY
+from decoupled_diloco.values.fingerprints import (
+    DETECTED_ADDED_TOKENS,
+    DETECTED_TOKENIZER,
+    FINGERPRINTS_KEY,
+)
 from synchronizer_server.store.base import RunDescription
 
 _MAX_NAMES: Final = 1024
+_DETECTED: Final = {
+    DETECTED_TOKENIZER: "its tokenizer's vocabulary",
+    DETECTED_ADDED_TOKENS: "its tokenizer's list of added tokens",
+}
+"""The fingerprints in which a difference is only a warning."""
+
+
+def stated_by(request: pb.JoinRequest) -> dict[str, str]:
+    """Returns all fingerprints of a joining learner."""
+    added = {DETECTED_ADDED_TOKENS: request.added_tokens} if request.added_tokens else {}
+    return {**request.fingerprints, **added}
 
 
 def describe_fingerprints(request: pb.JoinRequest) -> dict[str, object]:
     """Returns the keys that the first learner's fingerprints add to the run's description."""
-    stated = dict(sorted(request.fingerprints.items()))
+    stated = dict(sorted(stated_by(request).items()))
     return {FINGERPRINTS_KEY: stated} if stated else {}
 
 
@@ -38,7 +53,7 @@ class Fingerprints:
         if request.HasField("previous_incarnation") and not request.snapshot:
             return
         for name, value in sorted(request.fingerprints.items()):
-            if name != DETECTED_TOKENIZER and (ours := self._values.get(name, value)) != value:
+            if name not in _DETECTED and (ours := self._values.get(name, value)) != value:
                 raise DilocoError(
                     Reason.DATA_MISMATCH,
                     f"the fingerprint {name!r} of {request.learner_id} is {value!r}, and that of "
@@ -48,16 +63,17 @@ class Fingerprints:
 
     def warning(self, request: pb.JoinRequest) -> str:
         """Returns a message if a learner's detected tokenizer is not the run's; else nothing."""
-        theirs = request.fingerprints.get(DETECTED_TOKENIZER)
-        if theirs is None or theirs == (ours := self._values.get(DETECTED_TOKENIZER, theirs)):
-            return ""
-        return (
-            f"its tokenizer's vocabulary ({theirs}) differs from that of the run ({ours}), which "
-            "harms a shared embedding. Drain the learner whose tokenizer is wrong. If they are "
-            f"meant to differ, set DILOCO_FINGERPRINTS={DETECTED_TOKENIZER}="
-        )
+        stated = stated_by(request)
+        for name, subject in _DETECTED.items():
+            if name in stated and (ours := self._values.get(name, stated[name])) != stated[name]:
+                return (
+                    f"{subject} ({stated[name]}) differs from that of the run ({ours}), which "
+                    "harms a shared embedding. Drain the learner whose tokenizer is wrong. If they "
+                    f"are meant to differ, set DILOCO_FINGERPRINTS={name}="
+                )
+        return ""
 
     def add(self, request: pb.JoinRequest) -> None:
         """Takes the fingerprints of a learner that was admitted."""
         if len(self._values) < _MAX_NAMES:
-            self._values = {**request.fingerprints, **self._values}
+            self._values = stated_by(request) | self._values

@@ -29,7 +29,7 @@ from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.engine import Engine
-from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints
+from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints, stated_by
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import (
@@ -102,7 +102,7 @@ class JoinHandler:
         self._check_claim(claim_from(request.claim))
         if len(request.labels) > _MAX_LABELS:
             raise malformed(f"{len(request.labels)} labels, at most {_MAX_LABELS}")
-        check_fingerprints(request.fingerprints)
+        check_fingerprints(stated_by(request))
         if request.site:
             check_site(request.site)
         protocol = self._agree(request)

@@ -22,11 +22,18 @@ def tokenizer_of(letters, **special):
     return transformers.PreTrainedTokenizerFast(tokenizer_object=backend, **special)
 
 
-def test_only_the_base_vocabulary_counts():
+def test_base_vocabulary_and_added_tokens_have_a_digest_each():
     ours = tokenizer_fingerprint(tokenizer_of("abc"))
     padded = tokenizer_of("abc", pad_token="<pad>", eos_token="c", chat_template="{{ messages }}")
     for same in (padded, SimpleNamespace(tokenizer=padded.backend_tokenizer)):
-        assert tokenizer_fingerprint(same) == ours != {}
+        found = tokenizer_fingerprint(same)
+        assert found.pop("detected_added_tokens")
+        assert found == ours != {}
+    orders = [tokenizer_of("abc") for _ in range(3)]
+    for tokenizer, added in zip(orders, ("xy", "xy", "yx"), strict=True):
+        tokenizer.add_tokens(list(added))
+    first, same, other = map(tokenizer_fingerprint, orders)
+    assert first == same != other
     assert tokenizer_fingerprint(tokenizer_of("acb")) not in (ours, {})
     assert tokenizer_fingerprint(None) == tokenizer_fingerprint(object()) == {}
 

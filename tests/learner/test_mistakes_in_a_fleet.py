@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from benchmarks.harness.polling import until
+from decoupled_diloco.errors import Reason
 from learner_client import Learner
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.learner.learner_kit import make_model, make_settings
@@ -31,8 +32,7 @@ class Loop:
             self.optimizer,
             address=fleet.address,
             learner_id=name,
-            tokens_per_step=16,
-            **options,
+            **{"tokens_per_step": 16} | options,
         )
         self._fleet, self._name, self._seed, self._rate = fleet, name, seed, rate
 
@@ -228,3 +228,31 @@ async def test_a_shard_that_is_too_small_for_its_batch_is_reported(length, expec
                 await b.step()
             await train(a, b, to=fleet.engine.core.state.committed + 3)
         assert warnings_of(fleet) == expected
+
+
+@pytest.mark.asyncio
+async def test_steps_without_tokens_are_named_in_a_run_that_ends_by_its_tokens():
+    run, tokens = settings(num_learners=1, quorum=1, total_tokens=10**6), 0
+    async with (
+        serving(settings=run) as fleet,
+        Loop(fleet, "a", tokens_per_step=lambda: tokens) as a,
+    ):
+        await train(a, steps=run.sync_interval - 1)
+        assert warnings_of(fleet) == []
+        await train(a, steps=run.sync_interval)
+        assert warnings_of(fleet) == [("TOKENS_NOT_COUNTED", False)]
+        tokens = 16
+        await train(a, steps=run.sync_interval + 1)
+        assert warnings_of(fleet) == [("TOKENS_NOT_COUNTED", True)]
+
+
+@pytest.mark.asyncio
+async def test_warning_at_the_end_of_the_block_reaches_the_leader_with_the_leave():
+    async with serving(settings=settings(num_learners=1, quorum=1)) as fleet:
+        async with Loop(fleet, "a") as a:
+            await train(a, steps=1)
+            a.learner._root.exchange.warnings.keep_for_leave()
+            a.learner._root.warn(Reason.ENDING_GUESSED, "the rest runs")
+            await train(a, steps=2)
+            assert warnings_of(fleet) == []
+        assert ("ENDING_GUESSED", False) in warnings_of(fleet)

@@ -51,14 +51,20 @@ async def test_name_that_the_first_learner_lacked_binds_new_processes_only():
 
 
 @pytest.mark.asyncio
-async def test_tokenizer_that_an_integration_detected_only_warns_until_it_is_the_same(caplog):
+@pytest.mark.parametrize(
+    ("name", "part"),
+    [("detected_tokenizer", "vocabulary"), ("detected_added_tokens", "list of added tokens")],
+)
+async def test_tokenizer_that_an_integration_detected_only_warns_until_it_is_the_same(
+    caplog, name, part
+):
     caplog.set_level("INFO")
     async with serving(settings=SETTINGS) as fleet:
-        await shard_of(fleet, "a", {"detected_tokenizer": "0a"})
+        await shard_of(fleet, "a", {name: "0a"})
         assert "DATA_MISMATCH" not in caplog.text
-        assert await shard_of(fleet, "b", {"detected_tokenizer": "0b"}) == 1
-        assert "b: DATA_MISMATCH: its tokenizer's vocabulary (0b)" in caplog.text
-        await shard_of(fleet, "b", {"detected_tokenizer": "0a"})
+        assert await shard_of(fleet, "b", {name: "0b"}) == 1
+        assert f"b: DATA_MISMATCH: its tokenizer's {part} (0b)" in caplog.text
+        await shard_of(fleet, "b", {name: "0a"})
         assert "b: DATA_MISMATCH is resolved" in caplog.text
 
 

@@ -134,6 +134,17 @@ print("final" if learner.finished else "checkpoint", bool(rank or learner.state_
     assert ends == [(-signal.SIGTERM, "checkpoint True")] * num_ranks
 
 
+@pytest.mark.parametrize("option", ["exit_on_sigterm=True", *for_release("automatic='declared'")])
+def test_a_declared_ending_holds_whatever_the_code_after_the_block_reads(run, option):
+    script = f"""
+with Learner(model, {option}) as learner:
+    for _ in learner.batches([0]):
+        step()
+print("final", len(learner.state_dict()))
+"""
+    assert run(script, total=1000)[0] == [(-signal.SIGTERM, "")]
+
+
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_sigterm_unwinds_a_loop_that_ignores_draining(run, num_ranks):
     script = """

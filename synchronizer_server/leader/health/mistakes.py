@@ -43,6 +43,7 @@ class MistakeMonitor:
         self._rates = RateJudge()
         self._openings: dict[str, Opening | None] = {}
         """The newest opening of each connected learner that sends signals."""
+        self._steps_without_tokens: dict[str, int] = {}
         self._rates_differed_at: int | None = None
         self._has_ended = self._has_checked_length = False
 
@@ -58,12 +59,30 @@ class MistakeMonitor:
             self._judge_batches(learner, opening, _opening_from(signals.first_opening))
         self._openings[name] = opening
 
+    def on_tokens(self, name: str, num_steps: int, num_tokens: int) -> None:
+        """Takes a step report. A run of ``total_tokens`` never ends if its learners count none."""
+        settings = self._state.settings
+        before = self._steps_without_tokens.pop(name, 0)
+        if num_tokens or not settings.total_tokens:
+            if before:
+                self._warnings.resolve(Reason.TOKENS_NOT_COUNTED, name)
+            return
+        self._steps_without_tokens[name] = count = before + num_steps
+        if before < settings.sync_interval <= count:
+            self._warnings.warn(
+                Reason.TOKENS_NOT_COUNTED,
+                name,
+                f"it has taken {count} steps of 0 tokens, which bring the run no closer to its "
+                "total_tokens; pass the tokens of a step as tokens_per_step or num_tokens",
+            )
+
     def on_learner_changed(self, change: fx.LearnerChanged) -> None:
         """Takes a change of a learner's membership state."""
         name, state = change.learner_id, self._state
         # A learner before release 0.3.0 sends no signals, and gives this reason after SIGTERM too.
         has_ended = change.reason == SCRIPT_ENDED and name in self._openings
         self._rates.forget(name)
+        self._steps_without_tokens.pop(name, None)
         if change.state != LearnerState.DISCONNECTED:  # The stream may close before the leave.
             self._openings.pop(name, None)
         if (

@@ -26,6 +26,6 @@ def bare_script(model=None, optimizers=()):
         schedule=GlobalSchedule(None),
         probe=LoopProbe(position, optimizers),
         termination=Termination(),
-        watchdog=Watchdog("a", may_idle=lambda: False),
+        watchdog=Watchdog("a", may_idle=lambda: False, warn=session.warn),
         session=session,
     )
