@@ -15,7 +15,9 @@ from pathlib import Path
 
 from decoupled_diloco.codecs import AUTO, codec_names
 from decoupled_diloco.config.fields import Setting, settings_of
+from decoupled_diloco.config.spellings import TIME, number_pattern
 from diloco_fleet.local.settings import SECTIONS
+from learner_client.config.automatic import GUESSES, SERVICES
 
 ROOT = Path(__file__).resolve().parents[1]
 SOURCE = ROOT / "compose" / "observability"
@@ -27,11 +29,11 @@ _DERIVED = {"run": {"trainer_json"}, "trainer": {"total_global_steps", "num_shar
 """By section of the chart's values, the settings that follow from others."""
 _OF_CORPUS = ("data", "text_field", "max_bad_fraction")
 """Settings of ``[fleet]`` that the chart takes under ``trainer``."""
-# A number may be a text such as 5min, which only the program can check.
+# A number may be a text such as 5min. Only the program can check the bounds of such a text.
 _SCHEMAS: dict[type, dict[str, object]] = {
     bool: {"type": "boolean"},
-    int: {"type": ["integer", "string"], "pattern": "^[0-9]"},
-    float: {"type": ["number", "string"], "pattern": "^[0-9.]"},
+    int: {"type": ["integer", "string"]},
+    float: {"type": ["number", "string"]},
     str: {"type": "string"},
     tuple: {"type": ["string", "array"], "items": {"type": "string"}},
 }
@@ -107,9 +109,11 @@ def chart_files() -> dict[Path, str]:
     for name, settings in sections.items():
         rows = ",\n".join(f'        "{x.name}": {json.dumps(_schema_of(x))}' for x in settings)
         properties = rf'(?s)(\n    "{name}": {{.*?"properties": {{\n).*?(\n      }})'
-        schema = re.sub(properties, rf"\1{rows}\2", schema, count=1)
+        schema = re.sub(properties, r"\1" + rows.replace("\\", r"\\") + r"\2", schema, count=1)
     integrations = json.dumps({"enum": ["", *fleet["integration"].choices]})
     schema = re.sub(r'(?m)(?<=^    "integration": ).*(?=,$)', integrations, schema)
+    automatic = json.dumps({"type": "string", "pattern": _automatic_pattern()})
+    schema = re.sub(r'(?m)(?<=^        "automatic": ).*(?=,$)', automatic, schema)
     lines = ["# Made from the settings' declarations by `make manifests`; a test compares."]
     for name, settings in sections.items():
         lines.append(f"{name}:")
@@ -133,7 +137,17 @@ def _schema_of(setting: Setting) -> dict[str, object]:
     if "off" in setting.choices:  # YAML reads an unquoted `off` as false.
         return {"enum": [*setting.choices, False]}
     bounds = dict(zip(("minimum", "maximum"), setting.bounds, strict=True))
-    return _SCHEMAS[setting.kind] | {k: x for k, x in bounds.items() if math.isfinite(x)}
+    schema = _SCHEMAS[setting.kind] | {k: x for k, x in bounds.items() if math.isfinite(x)}
+    if setting.kind in (int, float):
+        units = TIME if setting.is_duration else setting.units
+        schema["pattern"] = number_pattern(units, is_whole=setting.kind is int)
+    return schema
+
+
+def _automatic_pattern() -> str:
+    """Matches the values of ``automatic``, and the empty text, which stands for its default."""
+    names = "|".join(name.replace("_", "[_-]") for name in (*SERVICES, *GUESSES))
+    return f"(?i)^[, ]*((all|declared|none|[+-]({names}))([, ]+|$))*$"
 
 
 def main() -> int:

@@ -29,6 +29,9 @@ _DTYPES: Final = {"bfloat16": "bf16", "float32": "fp32"}
 _DURATION_PART: Final = r"[\d.]+ ?(?![eE])[A-Za-z]+ ?"
 _WITH_UNIT: Final = r"(.*[\d.])\s*([A-Za-z]+)"
 _LARGEST_EXPONENT: Final = 18
+_DIGITS: Final = "[0-9][0-9_]*"
+_DECIMAL: Final = rf"({_DIGITS}(\.[0-9_]*)?|\.{_DIGITS})"
+_EXPONENT: Final = "e[+-]?[0-9]+"
 
 
 def whole_number(value: object, units: Mapping[str, float] | None = None) -> int:
@@ -57,6 +60,22 @@ def number(value: object, units: Mapping[str, float] | None = None) -> float:
         with suppress(ArithmeticError):
             return float(_decimal(match[1]) * Decimal(repr(factor)))
     return float(text)
+
+
+def number_pattern(units: Mapping[str, float] | None = None, *, is_whole: bool = False) -> str:
+    """Returns a regular expression for the unsigned texts that `number` or `whole_number` reads.
+
+    It serves checks outside Python, such as the chart's schema. It cannot tell whether a fraction
+    with an exponent or a unit, such as ``1.5k``, is whole.
+    """
+    forms = [rf"{_DIGITS}(\.0*)?|{_DECIMAL}{_EXPONENT}"]
+    if not is_whole:
+        forms = [f"{_DECIMAL}({_EXPONENT})?"]
+    if units:
+        names = [*units, *(name for name, unit in _LONG_UNITS.items() if unit in units)]
+        with_unit = f"{_DECIMAL}({_EXPONENT})? *({'|'.join(names)})"
+        forms.append(f"({with_unit} ?)+" if units is TIME else with_unit)
+    return f"(?i)^({'|'.join(forms)}) *$"
 
 
 def _factor(unit: str, units: Mapping[str, float]) -> float:

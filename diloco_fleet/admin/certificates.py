@@ -132,7 +132,7 @@ class CertificateFolder:
         """Issues a certificate; returns False if an existing one is kept.
 
         A certificate is kept only if this CA signed it for these hosts and at least a third of its
-        validity is left.
+        validity is left. Under ``KEEP``, a new one also names the hosts of the old one.
 
         Raises:
             UsageError: CONFIG_CONFLICT if one exists and may not be kept or replaced, RUN_NOT_FOUND
@@ -140,7 +140,7 @@ class CertificateFolder:
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
         if principal.role.is_server:
-            hosts = tuple(dict.fromkeys((principal.name, *hosts, *LOCAL_HOSTS)))
+            hosts = self._all_hosts(str(principal), (principal.name, *hosts))
 
         def new(authority: KeyPair) -> KeyPair:
             return issue(
@@ -160,7 +160,7 @@ class CertificateFolder:
             UsageError: as ``issue``.
             DilocoError: DISK_FULL or STORAGE_FAILED.
         """
-        hosts = tuple(dict.fromkeys(("redis", *extra_hosts, *LOCAL_HOSTS)))
+        hosts = self._all_hosts("redis", ("redis", *extra_hosts))
 
         def new(authority: KeyPair) -> KeyPair:
             return issue_server(authority, "redis", hosts=hosts, now=self._now, days=days)
@@ -176,6 +176,18 @@ class CertificateFolder:
             self._write(digest, hashlib.sha256(made.encode()).hexdigest().encode())
             self._write(password, made.encode(), mode=_OWNER)
             return True
+
+    def hosts_of(self, owner: str) -> tuple[str, ...]:
+        """Returns the hosts in the certificate of ``ROLE/NAME`` or ``redis``, if it is readable."""
+        path = self._root / owner / "tls.crt"
+        with storage_errors(path, "reading"), contextlib.suppress(FileNotFoundError, UsageError):
+            return load_certificate(path.read_bytes(), str(path)).hosts
+        return ()
+
+    def _all_hosts(self, owner: str, given: tuple[str, ...]) -> tuple[str, ...]:
+        """A renewal that dropped a host would lock out every client that dials it."""
+        kept = self.hosts_of(owner) if self._existing is Existing.KEEP else ()
+        return tuple(dict.fromkeys((*given, *kept, *LOCAL_HOSTS)))
 
     def make_denied_file(self, role: Role) -> None:
         """Creates an empty deny list for the servers of a role. An existing one is never replaced.

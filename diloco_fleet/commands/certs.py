@@ -108,7 +108,8 @@ def issue_command(
     The roles are learner (NAME is the learner id), synchronizer, relay (NAME is its site), operator
     (may drain, roll back and set the quorum) and viewer (read-only, such as the evaluator).
     Processes reload changed files, so a new certificate needs no restart. --keep issues only
-    certificates that are missing or have less than a third of their validity left.
+    certificates that are missing or have less than a third of their validity left, and keeps their
+    hosts. --overwrite names only the hosts that you give.
     """
     principals = [Principal.parse(text) for text in identities]
     if makes_authority:
@@ -175,7 +176,7 @@ def fleet_command(
     Creates the CA, the Redis password, and certificates for the synchronizers, shards, relays and
     learners, Redis, viewer/evaluator and operator/operator. Also creates synchronizer/denied and,
     with relays, relay/denied, which are empty deny lists for --denied-file. Run it again to renew
-    certificates or to add learners.
+    certificates or to add learners. Hosts are kept, unless --renew comes with other hosts.
     """
     servers = {Principal(Role.SYNCHRONIZER, name): hosts for name in synchronizers}
     if num_shards > 1:
@@ -187,6 +188,9 @@ def fleet_command(
     _open(root, keep=True, overwrite=False).make_authority(_NAME, days=_AUTHORITY_DAYS)
     renew = existing["renew"]
     folder = _open(root, keep=not renew, overwrite=renew)
+    if renew and not hosts:
+        servers = {x: (*own, *folder.hosts_of(str(x))) for x, own in servers.items()}
+    redis_hosts = redis_hosts or folder.hosts_of("redis")
     made = [str(x) for x in principals if folder.issue(x, servers.get(x, ()), days=days)]
     made += ["redis"] if folder.issue_redis(redis_hosts, days=days) else []
     for role in {x.role for x in servers}:
