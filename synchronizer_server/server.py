@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import open_files
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.kernels import NUMPY_REMEDY, this_platform, use_threads
 from decoupled_diloco.rpc.channel import (
@@ -422,7 +423,8 @@ async def _until_stopped(serving: Awaitable[None]) -> int:
 
 
 def _prepare_process(settings: ServerSettings) -> None:
-    """Sets up the allocator and the kernels, and warns if these are the slow ones."""
+    """Sets up the limits, the allocator and the kernels, and warns if these are the slow ones."""
+    open_files.raise_limit()
     tune_allocator(one_heap=True)
     use_threads(settings.threads)
     if this_platform().kernels != "C":

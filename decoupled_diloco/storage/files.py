@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason
 
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -35,9 +36,10 @@ def storage_errors(path: Path, doing: str) -> Iterator[None]:
                 f"no space left {doing} {path}; free some space or choose another folder",
                 path=path,
             ) from error
+        remedy = open_files.remedy_for(error) or "check the path and its permissions"
         raise DilocoError(
             Reason.STORAGE_FAILED,
-            f"{doing} {path} failed: {error.strerror or error}; check the path and its permissions",
+            f"{doing} {path} failed: {error.strerror or error}; {remedy}",
             path=path,
         ) from error
 

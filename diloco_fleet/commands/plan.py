@@ -15,6 +15,7 @@ import yaml
 from rich.console import Console
 from rich.table import Column, Table
 
+from decoupled_diloco import open_files
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.flags import IntegerRange
 from decoupled_diloco.config.loading import click_options, load_settings
@@ -38,7 +39,14 @@ from diloco_fleet.planning.planner import (
     survey,
     tokens_per_second,
 )
-from diloco_fleet.planning.ranks import ALONE, EXCHANGE, STATE_COPY_BYTES, Hosts, RankLoad
+from diloco_fleet.planning.ranks import (
+    ALONE,
+    EXCHANGE,
+    STATE_COPY_BYTES,
+    Hosts,
+    RankLoad,
+    hub_connections,
+)
 from diloco_fleet.planning.relays import SiteSizing, size_site
 from diloco_fleet.planning.sizing import Hub, Sizing, size_hub
 from diloco_fleet.report.plots import new_figure, save_figure
@@ -183,9 +191,25 @@ def _document(plan: _Plan) -> dict[str, object]:
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
         "unused_chips": _unused_chips(plan),
+        "open_files": open_files.limit_for(_connections(plan)),
         "measured": _MEASURED,
         **({"days": _days(plan)} if plan.run.total_tokens else {}),
     }
+
+
+def _connections(plan: _Plan) -> int:
+    num_ranks = plan.sized.rank.num_ranks if plan.hosts.rank_routes else 1
+    return hub_connections(plan.sized.num_learners, num_ranks)
+
+
+def _open_files_texts(plan: _Plan) -> Iterator[str]:
+    """Yields a paragraph if the hub needs more open files than the usual limit allows."""
+    count = _connections(plan)
+    if (limit := open_files.limit_for(count)) > open_files.USUAL_LIMIT:
+        yield (
+            f"Each process of the hub takes about {count:,} connections, so it needs a hard limit "
+            f"of {limit:,} open files. `diloco doctor` shows the limit of a machine."
+        )
 
 
 def _unused_chips(plan: _Plan) -> int:
@@ -238,7 +262,7 @@ def _print(plan: _Plan, *, show_all: bool) -> None:
     click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
-    for text in _unused_texts(plan):
+    for text in (*_unused_texts(plan), *_open_files_texts(plan)):
         click.echo(f"{textwrap.fill(text, 100, break_on_hyphens=False)}\n")
     if site is not None:
         click.echo(f"{_site_text(site)}\n")

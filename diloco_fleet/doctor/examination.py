@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.machine import free_memory
@@ -87,10 +88,13 @@ class _Examination:
     def findings(self) -> Iterator[Finding]:
         yield from self._of_fleet()
         yield contact.check_kernels(self.answer)
-        footprint = self.candidate.footprint(self.run or RunSettings(), self.num_shards)
+        run = self.run or RunSettings()
+        footprint = self.candidate.footprint(run, self.num_shards)
         num_parameters = self.layout.num_parameters if self.layout else 0
         yield machine.check_memory(free_memory(), footprint, num_parameters)
         yield machine.check_disk(self.candidate.run_dir, footprint, num_parameters)
+        is_server = self.candidate.role.is_server
+        yield machine.check_open_files(open_files.highest_limit(), run, is_server=is_server)
 
     def _of_fleet(self) -> Iterator[Finding]:
         try:

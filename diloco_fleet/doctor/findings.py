@@ -25,6 +25,7 @@ class Check(StrEnum):
     LAYOUT = "layout"
     MEMORY = "memory"
     DISK = "disk"
+    OPEN_FILES = "open_files"
 
 
 class IslandCheck(StrEnum):

@@ -1,4 +1,4 @@
-"""Checks this machine's memory and disk against the needs of a process."""
+"""Checks this machine's memory, disk and open files against the needs of a process."""
 
 from __future__ import annotations
 
@@ -9,16 +9,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco import open_files
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.machine import nearest_existing
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.doctor.findings import Check, Finding, skipped
-from diloco_fleet.planning.ranks import STATE_COPY_BYTES
+from diloco_fleet.planning.ranks import STATE_COPY_BYTES, hub_connections
 from diloco_fleet.view.learner_table import size
 from synchronizer_server.capacity import costs
 
 _LOG_BYTES: Final = 64 << 20
 _MARGIN: Final = 1.5
+_SOCKETS_PER_RANK: Final = 5
+"""Rank 0 of an island has this many sockets for each other rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +109,20 @@ def check_disk(folder: Path, footprint: Footprint, num_parameters: int) -> Findi
     if free < wanted:
         return found.warn(f"with snapshots it needs {size(wanted)}: {remedy}")
     return found
+
+
+def check_open_files(limit: int, run: RunSettings, *, is_server: bool) -> Finding:
+    """Says how many connections or ranks the hard limit on open files allows."""
+    most = open_files.max_connections(limit)
+    if is_server:
+        allowed = f"{most:,} connections; every rank of an island takes one"
+    else:
+        allowed = f"an island of {most // _SOCKETS_PER_RANK:,} ranks"
+    detail = f"a process may open {limit:,} files, enough for {allowed}"
+    found = Finding(Check.OPEN_FILES, detail, {"limit_files": limit})
+    # The sizes of the islands are not known here, so the usual limit always gets a warning.
+    needed = max(hub_connections(run.num_learners, 1), open_files.USUAL_LIMIT)
+    return found.warn(open_files.REMEDY) if is_server and most < needed else found
 
 
 def _room(check: Check, where: str, free: int, needed: int, num_parameters: int) -> Finding:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.in_flight import most_on_device, most_pinned
+from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from diloco_fleet.planning.model import MOST_OF_LINK, RATE, SIZE, FleetModel
@@ -124,6 +125,14 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,
     )
+
+
+def hub_connections(num_learners: int, num_ranks: int) -> int:
+    """Returns about how many connections the leader and each shard must accept.
+
+    Each rank has one. A learner has more for reports, for recoveries and on a long link.
+    """
+    return num_learners * (num_ranks + 2 + MAX_CONNECTIONS)
 
 
 def _passing_ns(run: RunSettings) -> float:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from typing import Final
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from decoupled_diloco import open_files
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.tokens import KnownTokens
@@ -23,6 +25,8 @@ from synchronizer_server.service.health import BoundedHealth
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.settings import ServerSettings
 
+logger = logging.getLogger(__name__)
+
 SERVICES: Final = (
     "decoupled_diloco.v1.SynchronizerService",
     "decoupled_diloco.v1.AdminService",
@@ -32,6 +36,8 @@ SERVICES: Final = (
 STOP_GRACE_S: Final = 1.0
 CERTIFICATES_S: Final = 30.0
 """Seconds between checks for expiring certificates."""
+OPEN_FILES_S: Final = 10.0
+"""Seconds between counts of the open files."""
 
 
 class Ports:
@@ -67,6 +73,9 @@ class Ports:
         rules = SHARD_RULES if is_shard else RULES
         guard = Guard(identify_by(tokens), limits, refusals, denied, rules=rules)
         options = server_options() + backlog_options(run.num_learners, run.overlap)
+        self._file_limit = open_files.current_limit()
+        self._max_connections = open_files.max_connections(self._file_limit)
+        options.append(("grpc.max_allowed_incoming_connections", self._max_connections))
         self.server = grpc.aio.server(options=options, interceptors=(guard,))
         probes = ProbeService(identify_by(tokens), refusals, is_shard=is_shard)
         add_ProbeServiceServicer_to_server(probes, self.server)
@@ -80,10 +89,13 @@ class Ports:
             health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         self._security = security
         self._next_check: asyncio.TimerHandle | None = None
+        self._next_count: asyncio.TimerHandle | None = None
+        self._is_full = False
 
     async def start(self) -> None:
         """Starts serving on all ports."""
         self._check_certificates()
+        self._check_open_files()
         for server in self._servers:
             await server.start()
 
@@ -95,8 +107,9 @@ class Ports:
 
     async def stop(self) -> None:
         """Closes the ports, giving calls in flight `STOP_GRACE_S` to finish."""
-        if self._next_check is not None:
-            self._next_check.cancel()
+        for timer in (self._next_check, self._next_count):
+            if timer is not None:
+                timer.cancel()
         for server in self._servers:
             await server.stop(STOP_GRACE_S)
 
@@ -105,3 +118,19 @@ class Ports:
         self._security.look()
         loop = asyncio.get_running_loop()
         self._next_check = loop.call_later(CERTIFICATES_S, self._check_certificates)
+
+    def _check_open_files(self) -> None:
+        """Logs why connections are refused, because gRPC closes them without giving a reason."""
+        num_open, was_full = open_files.num_open(), self._is_full
+        self._is_full = num_open >= self._max_connections
+        if self._is_full and not was_full:
+            logger.warning(
+                "%d of at most %d open files are in use. This process refuses connections beyond "
+                "%d, so that its store can still open files; %s, and restart it",
+                num_open,
+                self._file_limit,
+                self._max_connections,
+                open_files.REMEDY,
+            )
+        loop = asyncio.get_running_loop()
+        self._next_count = loop.call_later(OPEN_FILES_S, self._check_open_files)
