@@ -11,18 +11,22 @@ import torch
 
 from tests.compatibility.versions import (
     NEWEST,
+    NEWEST_WITH_RUN,
+    OLDEST,
     RELEASES,
     TODAY,
     Source,
     extract_released,
     in_ci,
     readings_of,
+    releases_from,
 )
 from tests.support.programs import report_missing
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=releases_from(OLDEST, NEWEST_WITH_RUN))
 def release(request) -> str:
+    """Each release that has recorded a finished run."""
     return request.param
 
 

@@ -3,9 +3,12 @@
     .venv-integrations/bin/python -m tests.compatibility.record RELEASE [PART...]
 
 The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
-``sharded-snapshot``, ``index`` and ``islands``, and from 0.4.0 on ``tapes``, ``branch`` and
-``states``. Run it only to record more than is recorded already. It extracts the
-release's commit from the git history and calls itself again with that source first on the path.
+``sharded-snapshot``, ``index`` and ``islands``, from 0.4.0 on ``tapes``, ``branch`` and
+``states``, and from 0.5.0 on ``scripts``. The parts ``files``, ``shards``, ``index`` and ``branch``
+are large, and end with 0.4.0; they run only if they are named.
+
+Run it only to record more than is recorded already. It extracts the release's commit from the git
+history and calls itself again with that source first on the path.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ PUBLIC = {
     "learner_client.integrations.huggingface": "DilocoCallback",
     "learner_client.integrations.lightning": "DilocoCallback",
     "learner_client.integrations.loading": "FleetBatchSampler ShardedStream",
+    "learner_client.integrations.pytorch_lightning": "DilocoCallback",
     "learner_client.integrations.schedule": "span_of",
     "learner_client.integrations.trackers": "Figures Trackers",
     "learner_client.train.export": "load_model LoadedModel",
@@ -239,9 +243,11 @@ def record_chart(source: Source, target: Path) -> None:
     shutil.copy(chart / "values.yaml", folder)
     examples = re.findall(r"(?ms)^```yaml$(.*?)^```", (source.root / "docs/helm.md").read_text())
     cases = [{"synchronizer": {"shards": 2}, "tls": {"mode": "cert-manager"}}]
+    hub = {}
     for values in map(yaml.safe_load, examples):
+        hub = values.get("hub", hub)  # Later examples with datacenters build on the first.
         roles = [{"role": "hub"}, {"role": "datacenter", "datacenter": "dc-a"}]
-        cases += [values | role for role in roles] if "datacenters" in values else [values]
+        cases += [values | {"hub": hub} | x for x in roles] if "datacenters" in values else [values]
     found = {
         "schema": list(charts.schema_entries(chart)),
         "cases": [{"values": x, "lasting": charts.lasting_fields(chart, x)} for x in cases],
@@ -328,6 +334,7 @@ _PARTS = {
     "branch": record_branch,
     "states": record_states,
 }
+_LARGE_PARTS = ("files", "shards", "index", "branch")
 
 
 def main() -> None:
@@ -335,7 +342,7 @@ def main() -> None:
     imported = Source(Path(learner_client.__file__).parents[1])
     if imported.root != ROOT:
         recorded(release).mkdir(exist_ok=True)
-        for part in parts or _PARTS:
+        for part in parts or [x for x in _PARTS if x not in _LARGE_PARTS]:
             _PARTS[part](imported, recorded(release))
         return
     with tempfile.TemporaryDirectory() as folder:

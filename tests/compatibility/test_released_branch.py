@@ -7,10 +7,17 @@ from safetensors.torch import load_file
 
 from tests.compatibility import stored
 from tests.compatibility.test_released_files import output_of
-from tests.compatibility.versions import NEWEST, TODAY, in_ci, recorded, releases_from, unpack
+from tests.compatibility.versions import (
+    NEWEST_WITH_RUN,
+    TODAY,
+    in_ci,
+    recorded,
+    releases_from,
+    unpack,
+)
 from tests.support.fleet.view import read_lines
 
-BRANCHING = releases_from("0.4.0")
+BRANCHING = releases_from("0.4.0", NEWEST_WITH_RUN)
 
 
 def exported(source, out) -> dict[str, str]:
@@ -41,7 +48,7 @@ def test_branch_resumes_with_the_optimizer_state_of_its_parent(release, tmp_path
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", in_ci(NEWEST))
+@pytest.mark.parametrize("release", in_ci(NEWEST_WITH_RUN, last=NEWEST_WITH_RUN))
 def test_new_branch_begins_with_the_model_of_a_released_snapshot(release, readings, tmp_path):
     parent = recorded(release) / "finished/snapshots"
     own = ("--store", "store", "--snapshots", "snapshots", "--run-id", "branch")

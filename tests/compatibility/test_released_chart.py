@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from tests.compatibility.charts import lasting_fields, schema_entries
-from tests.compatibility.versions import NEWEST, recorded, releases_from
+from tests.compatibility.versions import NEWEST, in_ci, recorded, releases_from
 from tests.support.deploy.chart import CHART, IMAGE, render_text
 from tests.support.deploy.manifests import of_kind, walk
 
@@ -51,7 +51,7 @@ def test_values_render_the_same_names_and_immutable_fields(release, case, reuses
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", READINGS)
+@pytest.mark.parametrize("release", in_ci("0.2.0", "0.3.0", NEWEST, first="0.2.0"))
 def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
     chart = reusing[release]
     values = json.dumps({"image": IMAGE, "command": "python train.py"})
@@ -63,7 +63,7 @@ def test_values_that_the_release_lacks_get_todays_defaults(release, reusing):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", READINGS)
+@pytest.mark.parametrize("release", in_ci("0.2.0", "0.3.0", NEWEST, first="0.2.0"))
 def test_a_sharded_hub_exposes_only_its_synchronizers(release, reusing):
     values = {"image": IMAGE, "role": "hub", "datacenters": {"dc-a": 2}, "tls": {"mode": "secrets"}}
     for chart in (CHART, reusing[release]):

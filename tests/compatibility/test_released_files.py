@@ -18,9 +18,9 @@ from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
     NEWEST,
+    NEWEST_WITH_RUN,
     OLDEST,
     PATIENCE_S,
-    RELEASES,
     TODAY,
     in_ci,
     readings_of,
@@ -29,6 +29,7 @@ from tests.compatibility.versions import (
     surface_of,
 )
 
+RELEASES = releases_from(OLDEST, NEWEST_WITH_RUN)
 RUNS = ("finished", "disturbed")
 
 
@@ -61,15 +62,16 @@ def test_store_publishes_the_same_model(served, readings):
 def test_http_routes_answer_and_status_keeps_its_keys(release, served):
     url, _ = served
     opener = build_opener(ProxyHandler({}))
-    for route in surface_of(release)["routes"]:
+    own, newest = surface_of(release), surface_of(NEWEST)
+    for route in {*own["routes"], *newest["routes"]}:
         with opener.open(url + route, timeout=PATIENCE_S) as response:
             assert response.status == HTTPStatus.OK, route
     with opener.open(url + "/status.json", timeout=PATIENCE_S) as response:
-        assert not set(surface_of(release)["status_keys"]) - set(json.load(response))
+        assert not {*own["status_keys"], *newest["status_keys"]} - set(json.load(response))
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST))
+@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST_WITH_RUN, last=NEWEST_WITH_RUN))
 def test_snapshot_restores_the_same_model(release, readings, tmp_path):
     run = copy_of(release, "finished", tmp_path)
     stored.restore_snapshot(TODAY, run)
@@ -114,7 +116,7 @@ def test_full_tape_gives_the_same_decisions(release, name, tmp_path):
     )
 
 
-@pytest.mark.parametrize("release", releases_from("0.3.0"))
+@pytest.mark.parametrize("release", releases_from("0.3.0", NEWEST_WITH_RUN))
 def test_replayed_tape_has_damped_rounds(release):
     """Thus the tests of the decisions and of the bits cover damping."""
     assert any(x.round.damping for x in Tape(recorded(release) / "disturbed/store/tape"))
@@ -133,7 +135,7 @@ def test_tape_replays_bit_for_bit_on_its_corpus(release, readings, name, tmp_pat
     ("release", "start"),
     [
         pytest.param(release, start, marks=() if release == chosen else pytest.mark.release)
-        for start, chosen in {(): NEWEST, ("--snapshot", "latest"): OLDEST}.items()
+        for start, chosen in {(): NEWEST_WITH_RUN, ("--snapshot", "latest"): OLDEST}.items()
         for release in RELEASES
     ],
 )

@@ -8,9 +8,9 @@ import pytest
 
 from tests.compatibility import stored
 from tests.compatibility.test_released_files import copy_of, output_of
-from tests.compatibility.versions import TODAY, releases_from
+from tests.compatibility.versions import NEWEST_WITH_RUN, TODAY, releases_from
 
-pytestmark = pytest.mark.parametrize("release", releases_from("0.3.0"))
+pytestmark = pytest.mark.parametrize("release", releases_from("0.3.0", NEWEST_WITH_RUN))
 
 
 @pytest.mark.integration

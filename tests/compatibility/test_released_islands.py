@@ -8,11 +8,11 @@ import pytest
 
 from tests.compatibility import record_checkpoints
 from tests.compatibility.record_checkpoints import ISLANDS, continue_island, restart
-from tests.compatibility.versions import recorded, releases_from, unpack
+from tests.compatibility.versions import NEWEST, in_ci, recorded, unpack
 from tests.support.learner.island_ranks import Job
 
 
-@pytest.fixture(params=releases_from("0.3.0"))
+@pytest.fixture(params=in_ci("0.3.0", NEWEST, first="0.3.0"))
 def readings(request, tmp_path):
     """Unpacks the files into ``tmp_path``. An island has a reading for each rank."""
     return unpack(recorded(request.param) / "checkpoint-2/files.tar.xz", tmp_path)

@@ -7,13 +7,12 @@ import contextlib
 import pytest
 
 from tests.compatibility.record_states import NUM_SAMPLES, RANK_STATES, train_on_loaders
-from tests.compatibility.versions import recorded, releases_from, unpack
+from tests.compatibility.versions import NEWEST, in_ci, recorded, releases_from, unpack
 from tests.support.learner import state_cases
 from tests.support.learner.island_ranks import Job
 
-pytestmark = pytest.mark.parametrize("release", releases_from("0.4.0"))
 
-
+@pytest.mark.parametrize("release", releases_from("0.4.0"))
 def test_every_loader_finishes_its_second_epoch(release, tmp_path):
     before = unpack(recorded(release) / "states.tar.xz", tmp_path)["loaders"]
     after = train_on_loaders(tmp_path / "loaders", 6)
@@ -22,6 +21,7 @@ def test_every_loader_finishes_its_second_epoch(release, tmp_path):
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("release", in_ci(NEWEST, first="0.4.0"))
 def test_every_rank_restores_the_state_that_only_it_had(release, tmp_path):
     readings = unpack(recorded(release) / "states.tar.xz", tmp_path)
     with contextlib.closing(Job(state_cases.__name__, tmp_path)) as job:

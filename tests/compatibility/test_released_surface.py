@@ -21,7 +21,9 @@ SURFACES = {release: surface_of(release) for release in RELEASES}
 LIBRARIES = {
     "learner_client.integrations.huggingface": "transformers",
     "learner_client.integrations.lightning": "lightning",
+    "learner_client.integrations.pytorch_lightning": "lightning",
 }
+each_release = pytest.mark.parametrize("release", RELEASES)
 
 
 def check_call(value: object, recorded: str) -> None:
@@ -71,12 +73,14 @@ def test_a_changed_signature_is_caught(changed):
         check_call(changed, "a b= * c=")
 
 
+@each_release
 @pytest.mark.parametrize("kind", surface.LISTS)
 def test_commands_codes_and_protocol_exist(release, kind):
     assert SURFACES[release][kind]
     assert not set(SURFACES[release][kind]) - set(surface.LISTS[kind]())
 
 
+@each_release
 def test_settings_exist_in_their_sections(release):
     today = {
         f"[{name}] {x.name}" for name, cls in SECTIONS.items() for x in dataclasses.fields(cls)
@@ -84,6 +88,7 @@ def test_settings_exist_in_their_sections(release):
     assert not set(SURFACES[release]["settings"]) - today
 
 
+@each_release
 def test_metrics_keep_their_types_and_labels(release):
     today = {x.name: [str(x.kind), *x.labels] for x in (*SYNCHRONIZER_METRICS, *LEARNER_METRICS)}
     assert {name: today.get(name) for name in SURFACES[release]["metrics"]} == SURFACES[release][
@@ -91,6 +96,7 @@ def test_metrics_keep_their_types_and_labels(release):
     ]
 
 
+@each_release
 def test_chaos_scenarios_exist(release):
     listed = CliRunner().invoke(diloco, ["chaos", "list"]).output
     assert not set(SURFACES[release]["scenarios"]) - set(listed.split())

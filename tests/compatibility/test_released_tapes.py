@@ -9,9 +9,9 @@ import pytest
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.test_released_files import output_of
-from tests.compatibility.versions import TODAY, recorded, releases_from, unpack
+from tests.compatibility.versions import NEWEST, TODAY, in_ci, recorded, unpack
 
-pytestmark = pytest.mark.parametrize("release", releases_from("0.4.0"))
+pytestmark = pytest.mark.parametrize("release", in_ci(NEWEST, first="0.4.0"))
 
 RUNS = ("unequal", "relayed")
 

@@ -19,7 +19,7 @@ from tests.compatibility.record_logs import vector_digests
 from tests.compatibility.record_shards import SHARDED, states_of
 from tests.compatibility.test_released_files import output_of
 from tests.compatibility.versions import (
-    NEWEST,
+    NEWEST_WITH_RUN,
     OLDEST,
     TODAY,
     in_ci,
@@ -29,7 +29,7 @@ from tests.compatibility.versions import (
 )
 from tests.support.synchronizer.shard_kit import Model, running
 
-RELEASES = releases_from("0.2.0")
+RELEASES = releases_from("0.2.0", NEWEST_WITH_RUN)
 FOLDERS = {"first": SHARDED} | {x: recorded(x) / "format-3" for x in RELEASES}
 
 
@@ -48,7 +48,7 @@ async def test_sharded_store_resumes_with_the_same_states(tmp_path, writer, num_
 
 @pytest.mark.asyncio
 @pytest.mark.integration
-@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST))
+@pytest.mark.parametrize("release", in_ci(OLDEST, NEWEST_WITH_RUN, last=NEWEST_WITH_RUN))
 async def test_released_store_moves_into_shards_and_back_unchanged(release, tmp_path):
     path = shutil.copytree(recorded(release) / "finished/store", tmp_path / "store")
     run = RunSettings(**{**stored_settings(path), "run_id": "finished"})

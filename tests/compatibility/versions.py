@@ -16,23 +16,31 @@ import pytest
 from benchmarks.harness.process import Process
 from benchmarks.harness.released import COMMIT, ROOT, extract, import_variables
 
-RELEASES = {"0.1.0": COMMIT, "0.2.0": "491cb66", "0.3.0": "7cc3edb", "0.4.0": "a54f390"}
+RELEASES = {
+    "0.1.0": COMMIT,
+    "0.2.0": "491cb66",
+    "0.3.0": "7cc3edb",
+    "0.4.0": "a54f390",
+    "0.5.0": "e8aff2eb",
+}
 """The commit of each release."""
 OLDEST, *_, NEWEST = RELEASES
+NEWEST_WITH_RUN = "0.4.0"
+"""The last release with stored weights of the shipped trainer, which take megabytes."""
 PATIENCE_S = 280.0
 
 
-def releases_from(first: str) -> list[str]:
-    """A release and all later ones."""
+def releases_from(first: str, last: str = NEWEST) -> list[str]:
+    """The releases from one to another, both included."""
     names = list(RELEASES)
-    return names[names.index(first) :]
+    return names[names.index(first) : names.index(last) + 1]
 
 
-def in_ci(*chosen: str, first: str = OLDEST) -> list:
-    """Parameters for the releases from ``first`` on. Those not chosen run in the release tier."""
+def in_ci(*chosen: str, first: str = OLDEST, last: str = NEWEST) -> list:
+    """Parameters for `releases_from`. Those not chosen run in the release tier."""
     return [
         pytest.param(x, marks=() if x in chosen else pytest.mark.release)
-        for x in releases_from(first)
+        for x in releases_from(first, last)
     ]
 
 
