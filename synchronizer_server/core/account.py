@@ -17,12 +17,14 @@ from __future__ import annotations
 import statistics
 from collections.abc import ItemsView
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final
 
 from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.versions import Incarnation
 from decoupled_diloco.values.work import Work
 from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.records import MarkRecord
 from synchronizer_server.core.events import LearnerJoined, StepReported
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.records import AccountRecord, ContributionRecord
@@ -48,6 +50,7 @@ class LearnerAccount:
         continues: whether the next report continues from ``local_step``, but on a new stream.
         coverage: the steps that have reached a fragment; kept only with data leases.
         covered_since: the first incarnation whose pushes belong to ``coverage``.
+        marks: see `AccountRecord`; as of the last commit.
     """
 
     trained: int = 0
@@ -62,6 +65,7 @@ class LearnerAccount:
     continues: bool = False
     coverage: Coverage = field(default_factory=Coverage)
     covered_since: Incarnation | None = None
+    marks: tuple[MarkRecord, ...] = ()
 
     @property
     def discarded(self) -> int:
@@ -81,6 +85,7 @@ class LearnerAccount:
             discarded=self.discarded,
             tokens_per_sync=_countable(round(self.tokens_per_sync)),
             reached_step=self.coverage.reached_step,
+            marks=self.marks,
         )
 
     def settle(self, fragment: int, num_pending: int = 0) -> int:
@@ -132,7 +137,7 @@ class Account:
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
         if not (event.claims and rules.returns_discarded_data):
-            own.coverage = Coverage()
+            own.coverage, own.marks = Coverage(), ()
             own.covered_since = event.incarnation
 
     def on_stream_opened(self, learner_id: str) -> None:
@@ -221,7 +226,11 @@ class Account:
             local_step=local_step,
             continues=trained > 0,
             coverage=Coverage(record.reached_step),
+            marks=record.marks,
         )
+        for before, mark in pairwise(record.marks):
+            if mark.has_reached:
+                own.coverage.add_span(before.local_step, mark.local_step)
         self.num_trained = _countable(self.num_trained + trained)
         # A record gives only the sum of the pending work. A fragment's part grows with its age.
         num_left = max(num_fragments * trained - merged - record.overwritten - record.discarded, 0)

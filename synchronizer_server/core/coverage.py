@@ -31,6 +31,10 @@ class Coverage:
     def on_merged(self, fragment: int, start: int, stop: int) -> None:
         """Records the span of a committed push."""
         self._close(fragment, stop)
+        self.add_span(start, stop)
+
+    def add_span(self, start: int, stop: int) -> None:
+        """Records that some steps have reached a fragment."""
         spans = self._spans
         first = bisect_left(spans, start, key=itemgetter(1))
         last = bisect_right(spans, stop, key=itemgetter(0))
@@ -71,10 +75,13 @@ class Coverage:
     @property
     def reached_step(self) -> int:
         """The step up to which every unsettled step has reached a fragment."""
-        for start, stop in self._spans:
-            if stop > self.settled_step:
-                return stop if start <= self.settled_step else self.settled_step
-        return self.settled_step
+        return self.reached_from(self.settled_step)
+
+    def reached_from(self, step: int) -> int:
+        """Returns the step up to which every unsettled one after ``step`` is in a fragment."""
+        step = max(step, self.settled_step)
+        count = bisect_right(self._spans, step, key=itemgetter(0))
+        return max(step, self._spans[count - 1][1]) if count else step
 
     def settle(self, step: int) -> bool:
         """Settles the steps up to a closed one. Returns whether each of them reached a fragment."""

@@ -10,17 +10,20 @@ validated as untrusted input when read.
 Earlier releases must read these records, and they refuse unknown keys. The figures of ``accounts``
 are therefore stored in ``tokens_processed_by_learner``, under names such as ``"learner-0
 discarded"``. No learner id has a space, so those releases copy such entries and never look them up.
+Release 0.5.0 adds up the entries that it does not know, so the ``marks`` are spelled out in a name
+whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataRecord, LeaseRecord, check_data
+from synchronizer_server.core.data.records import DataRecord, LeaseRecord, MarkRecord, check_data
 from synchronizer_server.core.strict_json import (
     canonical_json,
     check_format,
@@ -37,6 +40,8 @@ RECORD_FORMAT: Final = 3
 It is tied to the protocol version. Fleets are upgraded one process at a time, so the previous
 version must be able to read what this one writes.
 """
+
+_MARK: Final = re.compile(r"(?:[0-9]{1,19},){3}[01]")
 
 
 @frequent
@@ -92,12 +97,15 @@ class AccountRecord(NamedTuple):
         overwritten, discarded: see `Work`.
         tokens_per_sync: see `LearnerAccount`.
         reached_step: see `Coverage`; 0 without data leases.
+        marks: the positions of its unsettled steps. Without them, as in a record of release 0.5.0,
+            one lost step has all unsettled samples leased again.
     """
 
     overwritten: int = 0
     discarded: int = 0
     tokens_per_sync: int = 0
     reached_step: int = 0
+    marks: tuple[MarkRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,9 +161,12 @@ class RoundRecord:
     def to_dict(self) -> dict[str, object]:
         """Returns the record as JSON values (digests as hex)."""
         fields = form_of(RoundRecord).write(self)
+        entries = fields["tokens_processed_by_learner"]
         for learner_id, figures in fields.pop("accounts").items():
+            if marks := [",".join(f"{x:d}" for x in row.values()) for row in figures.pop("marks")]:
+                entries[" ".join([learner_id, "marks", *marks])] = 0
             for name, number in figures.items():
-                fields["tokens_processed_by_learner"][f"{learner_id} {name}"] = number
+                entries[f"{learner_id} {name}"] = number
         return {"format": RECORD_FORMAT, **fields}
 
     @classmethod
@@ -191,15 +202,25 @@ class RoundRecord:
 def _with_accounts(record: RoundRecord) -> RoundRecord:
     """Moves the figures of the accounts out of the map in which they are stored."""
     processed: dict[str, int] = {}
-    figures: dict[str, dict[str, int]] = {}
+    figures: dict[str, dict[str, Any]] = {}
     for key, number in record.tokens_processed_by_learner.items():
         learner_id, _, name = key.partition(" ")
-        if name in AccountRecord._fields:
+        kind, *marks = name.split(" ")
+        if kind == "marks":
+            figures.setdefault(learner_id, {})[kind] = tuple(map(_mark_from, marks))
+        elif name in AccountRecord._fields:
             figures.setdefault(learner_id, {})[name] = number
         else:
             processed[key] = number
     accounts = {learner_id: AccountRecord(**own) for learner_id, own in figures.items()}
     return replace(record, tokens_processed_by_learner=processed, accounts=accounts)
+
+
+def _mark_from(text: str) -> MarkRecord:
+    if not _MARK.fullmatch(text):
+        raise corrupt("record.tokens_processed_by_learner", f"{text[:80]!r} is no mark")
+    local_step, lease_id, position, has_reached = map(int, text.split(","))
+    return MarkRecord(local_step, lease_id, position, bool(has_reached))
 
 
 def _check_consistent(record: RoundRecord) -> None:

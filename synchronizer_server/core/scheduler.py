@@ -88,6 +88,8 @@ class Scheduler:
                 lambda learner_id: state.account.of(learner_id).coverage, state.num_fragments
             )
             round_.data_totals = state.data.totals
+            for learner_id, own in state.account.items():
+                own.marks = state.data.mark_records(learner_id, own.coverage)
         return round_.summary(state.pace.step_s or 0.0)
 
     def _collecting_round(self) -> Round | None:

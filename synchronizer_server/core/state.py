@@ -247,6 +247,8 @@ def new_state(
             record=record if record.num_issued else replace(record, length=settings.data_length),
             leases=restored.leases if restored is not None else (),
         )
+        for learner_id, own in state.account.items():
+            state.data.restore_marks(learner_id, own.marks)
     if restored is not None:
         state.claimants = _claimants(restored, settings)
         state.committed_term = max((version.term for version in restored.versions), default=0)

@@ -12,9 +12,10 @@ from typing import Final
 
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.records import DataLease, DataRange
+from synchronizer_server.core.data.records import DataLease, DataRange, MarkRecord
 
 _MAX_MARKS: Final = 4096
+_MAX_STORED_MARKS: Final = 32
 _MAX_REQUESTS: Final = 8
 
 
@@ -97,6 +98,22 @@ class Holder:
         del self.marks[:count]
         self.has_merged |= bool(merged)
         return merged, discarded
+
+    def mark_records(self, coverage: Coverage) -> tuple[MarkRecord, ...]:
+        """Returns the marks with which a later leader settles the same samples as this one.
+
+        Of consecutive steps that have reached a fragment, only the last is needed. Beyond the
+        limit, the later leader takes all further steps for one report.
+        """
+        records: list[MarkRecord] = []
+        index = step = 0
+        while index < len(self.marks) and len(records) < _MAX_STORED_MARKS:
+            stop = bisect_right(self.marks, coverage.reached_from(step), key=itemgetter(0))
+            has_reached = stop > index
+            index = max(stop, index + 1)
+            step, lease_id, position = self.marks[index - 1]
+            records.append(MarkRecord(step, lease_id, position, has_reached))
+        return tuple(records)
 
     def _advance_to(self, lease_id: int, position: int) -> Iterator[DataRange]:
         """Removes and yields the open samples before a position in a lease."""

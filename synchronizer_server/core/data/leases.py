@@ -29,6 +29,7 @@ from synchronizer_server.core.data.records import (
     DataRecord,
     DataTotals,
     LeaseRecord,
+    MarkRecord,
     SetAside,
 )
 from synchronizer_server.core.data.returning import Returning
@@ -196,6 +197,17 @@ class DataLeases:
             self._suspects.clear(done)
         self._num_merged += sum(x.num_samples for x in merged)
         return tuple(merged)
+
+    def mark_records(self, learner_id: str, coverage: Coverage) -> tuple[MarkRecord, ...]:
+        """Returns a learner's unsettled positions, for a round record."""
+        holder = self._holders.get(learner_id)
+        return holder.mark_records(coverage) if holder is not None and holder.leases else ()
+
+    def restore_marks(self, learner_id: str, marks: Sequence[MarkRecord]) -> None:
+        """Takes a learner's unsettled positions from the record that gave the leases."""
+        if (holder := self._holders.get(learner_id)) is not None:
+            for mark in marks:
+                holder.mark(mark.local_step, mark.lease_id, mark.position)
 
     # -- restoring a snapshot ----------------------------------------------------------------------
 

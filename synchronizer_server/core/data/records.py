@@ -87,6 +87,23 @@ class LeaseRecord:
     merged_to: int
 
 
+@dataclass(frozen=True, slots=True)
+class MarkRecord:
+    """A holder's reported position at a step whose samples are not settled yet.
+
+    Attributes:
+        local_step: the step.
+        lease_id: the lease in use.
+        position: the first untrained position in it.
+        has_reached: whether every step since the mark before has reached a fragment.
+    """
+
+    local_step: int
+    lease_id: int
+    position: int
+    has_reached: bool
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WentBack:
     """The most recent snapshot restore, which invalidates earlier data leases.
