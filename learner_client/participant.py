@@ -26,7 +26,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.config.automatic import describe
 from learner_client.core.failures import is_own_failure
 from learner_client.data.loaders import random_samplers
-from learner_client.data.position import Arrival, DataPosition
+from learner_client.data.position import DataPosition, JoinResult
 from learner_client.data.reader import Reader
 from learner_client.data.record import Note, notes_of
 from learner_client.model.checks import check_not_capturing
@@ -85,7 +85,7 @@ class Participant(ABC):
         if isinstance(options.stateful, Mapping):
             schedule.watch(options.stateful.values())
         self._rank = rank
-        self._position = DataPosition()
+        self._position = DataPosition(lambda reason, text: self._script.warn(reason, text))  # noqa: PLW0108
         self._probe = LoopProbe(self._position, optimizers)
         self._meter = OverheadMeter()
         self._readings = StepReadings()
@@ -278,8 +278,7 @@ class Participant(ABC):
         self._watchdog.on_step()
         for guess in self._guesses:
             guess.before_step()
-        for message in self._position.on_step(self.local_step + 1):
-            self._script.warn(Reason.DATA_NOT_RESUMED, message)
+        self._position.on_step(self.local_step + 1)
         is_terminated = self._send_step(step, self._position.note, self._script.take_unsent())
         self._follow_run()
         self._transfers.end_boundary()
@@ -324,8 +323,8 @@ class Participant(ABC):
         among learners; use ``shard`` or ``FleetBatchSampler`` for that.
 
         After a restart, a loader with the same samples continues at the position of the data shard.
-        One with other samples begins at its first batch, and one that cannot be compared continues
-        by count, both with a warning. Nothing is skipped if the script has restored the learner.
+        Any other begins at its first batch with a warning, unless a guess of ``automatic`` takes it
+        for the same data. Nothing is skipped if the script has restored the learner.
 
         Args:
             loader: any iterable. An iterator gives only one epoch. In an island, the loader must
@@ -364,7 +363,7 @@ class Participant(ABC):
 
         Args:
             loader: the trainer's loader.
-            batches_per_step: the batches to skip for each earlier step, if there is no record.
+            batches_per_step: the batches that ``data_by_steps`` skips for each unrecorded step.
             start: as in ``batches``.
             set_epoch: is called before each epoch, instead of that method of the loader's parts.
 
@@ -649,7 +648,7 @@ class Participant(ABC):
         notes, run_uid, is_branch = self._call(
             "enter", lambda x: (x.grant.loaders, x.grant.origin.run_uid, x.grant.is_branch)
         )
-        arrival = Arrival(
+        joined = JoinResult(
             local_step=self.local_step,
             shard=self.shard,
             share=self.rank_shard,
@@ -658,8 +657,9 @@ class Participant(ABC):
             is_leased=self.settings.data_mode == "leases",
             has_checkpoints=self._has_checkpoints,
             restores_itself=self._restores_itself,
+            resumes="data_position" in self._options.behaviors,
         )
-        self._position.join(arrival)
+        self._position.join(joined)
         if notes is not None:
             local_step, starts, places = notes
             own = self._rank % len(starts)

@@ -16,8 +16,10 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data import loaders, samples
+from learner_client.data.attributes import SavedAttributes
 from learner_client.data.draws import GLOBAL, Draws, Generators
-from learner_client.data.record import EpochStart, Place
+from learner_client.data.record import EpochStart, Place, Prints
+from learner_client.private_names import Warn
 
 T = TypeVar("T")
 
@@ -28,6 +30,7 @@ class Epochs(Generic[T]):
     Args:
         loader: any iterable. It keeps no change, apart from calls of ``set_epoch``.
         shuffle_seed: with the epoch, it replaces the generator of PyTorch's random samplers.
+        warn: raises a warning in the run.
 
     Attributes:
         place: the place after the last batch.
@@ -38,10 +41,10 @@ class Epochs(Generic[T]):
         is_approximate: whether it resumed with other random numbers than it had drawn before.
     """
 
-    def __init__(self, loader: Iterable[T], shuffle_seed: int | None = None) -> None:
+    def __init__(self, loader: Iterable[T], shuffle_seed: int | None, warn: Warn) -> None:
         self.loader: Any = loader
-        self.is_indexed = loaders.is_indexed(loader)
-        self.description = loaders.describe(loader)
+        self.is_indexed = loaders.is_indexed(loader, warn)
+        self.kind = loaders.kind_of(loader)
         self.place = self._first = Place(loaders.epoch_of(loader))
         self.start: EpochStart | None = None
         self.is_approximate = False
@@ -56,6 +59,9 @@ class Epochs(Generic[T]):
         self._rest: Iterator[tuple[T, int]] | None = None
         """The current epoch's further batches, each with its number of samples."""
         self._before_attempt: dict[str, bytes] = {}
+        self._attributes = SavedAttributes()
+        self._unused: Iterator[Any] | None = None
+        """The sampler's first pass, if `compare` has begun it and found other indices."""
 
     def __iter__(self) -> Iterator[T]:
         return self
@@ -137,6 +143,8 @@ class Epochs(Generic[T]):
         the result.
         """
         self._before_attempt = self._generators.states()
+        if self._rest is None:
+            self._attributes = SavedAttributes(self._own_parts())
         if self.is_indexed:
             return self._seek(start, place, is_forced=is_forced)
         if self._rest is None or place.epoch != self.place.epoch:
@@ -161,6 +169,14 @@ class Epochs(Generic[T]):
         """Forgets the place, so that the loader is started again."""
         self.place, self.start, self._rest = self._first, None, None
         self.is_approximate = self._is_epoch_over = False
+        self._attributes.restore()
+
+    def _own_parts(self) -> list[Any]:
+        """Returns the parts that a pass may change, such as a sampler that skips only once."""
+        parts = [x for x in loaders.parts_of(self.loader) if not isinstance(x, DataLoader)]
+        if self.is_indexed:
+            return [x for x in parts if x is not self.loader.dataset]
+        return [x for x in parts if not isinstance(x, Iterator)]
 
     def load(self, state: object, place: Place, draws: Mapping[str, str]) -> None:
         """Gives the loader a result of its ``state_dict``, which was taken at ``place``.
@@ -187,15 +203,21 @@ class Epochs(Generic[T]):
         is_regrouped = type(loader.batch_sampler) is BatchSampler
         is_batched = loaders.has_own_batches(loader)
         draws = Draws(self._generators, start.draws)
+        is_own_pass = (place.epoch, start.shuffle_seed) == (self._first.epoch, self._shuffle_seed)
         with self._generators.sparing_global(), self._shuffled(start.shuffle_seed, place.epoch):
-            self._pass_epochs(place.epoch)
-            source = sampler.sampler if is_regrouped else sampler
-            items, copy = itertools.tee(_begun(source, draws))
+            source = self._unused if is_own_pass else None
+            if source is None:
+                self._pass_epochs(place.epoch)
+                source = _begun(sampler.sampler if is_regrouped else sampler, draws)
+            items, copy = itertools.tee(source)
             indices = itertools.chain.from_iterable(copy) if is_batched else copy
             first = list(itertools.islice(indices, start.size))
-        del indices, copy  # Otherwise they would keep all skipped indices.
+        del indices, copy, source  # Otherwise they would keep all skipped indices.
         if not first or not (is_forced or loaders.checksum(first) == start.indices):
+            if is_own_pass and not draws.states:  # A second pass may give other indices.
+                self._unused, self._attributes = items, SavedAttributes()
             return False
+        self._unused = None
         with self._generators.sparing_global() as has_drawn:
             rest, num_skipped = _after(items, place.num_samples, is_batched=is_batched)
             self.is_approximate = has_drawn()
@@ -207,19 +229,28 @@ class Epochs(Generic[T]):
         with self._generators.sparing_global() as has_drawn:
             with (
                 loaders.swapped(loader, generator=seeds),
-                samples.watching(loader, start.samples) as prints,
+                samples.watching(loader, start.samples) as seen,
             ):
                 self._rest = tap.load(loader)
-            loaded = [loaders.checksums(x) for x, _ in itertools.islice(self._rest, len(probes))]
+            batches = [x for x, _ in itertools.islice(self._rest, len(probes))]
+            loaded = list(map(loaders.checksums, batches))
             # Such a data set draws from a generator of its own, which has begun again.
             self.is_approximate |= start.values == loaded[0] != loaded[1] and not has_drawn()
         self.place = place._replace(num_samples=num_skipped)
+        prints, is_lookup = seen()
         self.start = replace(
-            self._start_of(start.shuffle_seed, draws, first), values=loaded[0], samples=prints()[0]
+            self._start_of(start.shuffle_seed, draws, first),
+            values=loaded[0],
+            samples=prints[0],
+            batch=samples.prints_of(batches[:1], []),
         )
         if start.values and start.values == loaded[0]:
             return True
-        return samples.judge(start.samples, prints(), samples.are_same(start.values, loaded))
+        is_same = samples.judge(start.samples, prints, samples.are_same(start.values, loaded))
+        # Another share may well cut other rows out of the same batch.
+        if is_same and is_lookup and start.share == self.share:
+            return samples.judge_lookup(start.batch, batches)
+        return is_same
 
     def _pass_epochs(self, epoch: int) -> None:
         """Sets the epoch. A sampler that counts by itself runs through the earlier ones."""
@@ -237,16 +268,15 @@ class Epochs(Generic[T]):
         shuffle_seed: int | None,
         known: Mapping[str, str],
         num_skipped: int = 0,
-        recorded: samples.Prints | None = None,
+        recorded: Prints | None = None,
     ) -> Iterator[tuple[T, int]]:
         """Starts the current epoch, records how it begins, and returns its batches."""
         epoch, num_samples, num_batches = self.place
-        self.set_epoch(epoch)
         draws = Draws(self._generators, known)
-        tap = _Tap(self._sampler() if self.is_indexed else (), draws, num_skipped)
+        tap = _Tap(self._open_sampler(epoch), draws, num_skipped)
         watching = contextlib.nullcontext() if self.is_indexed else draws.watching()
         with self._shuffled(shuffle_seed, epoch), watching:
-            with samples.watching(self.loader, recorded or []) as prints:
+            with samples.watching(self.loader, recorded or []) as seen:
                 rest = tap.load(self.loader) if self.is_indexed else self._sized(iter(self.loader))
             # A script may catch the error of a bad sample and go on, even in the first batch.
             self._rest, self.start = rest, self.start if num_samples else None
@@ -255,21 +285,33 @@ class Epochs(Generic[T]):
             self.start = self._start_of(shuffle_seed, draws, tap.first)
             if not num_skipped:
                 batch, size = head[0]
-                is_shown = samples.shows_samples(self.loader)
+                prints = seen().prints[0]
+                if not samples.shows_samples(self.loader):
+                    prints = samples.prints_of([batch], recorded or [])
                 self.start = replace(
                     self.start,
                     size=len(tap.first) or size,
                     values=loaders.checksums(batch),
                     row=[] if self.is_indexed else loaders.checksums(batch, first_row=True),
-                    samples=prints()[0] if is_shown else samples.prints_of([batch], recorded or []),
+                    samples=prints,
+                    batch=samples.prints_of([batch], []) if self.is_indexed else [],
                 )
         self.place = Place(epoch, num_samples + tap.num_skipped_samples, num_batches + num_skipped)
         return itertools.chain(iter(head), rest)
 
+    def _open_sampler(self, epoch: int) -> Iterable[Any]:
+        """Sets the epoch, and returns the indices of its batches if the loader is indexed."""
+        unused, self._unused = self._unused, None
+        if unused is None or epoch != self._first.epoch:
+            self.set_epoch(epoch)
+            return self._sampler() if self.is_indexed else ()
+        batches = self.loader.batch_sampler
+        return _grouped(unused, batches) if type(batches) is BatchSampler else unused
+
     def _start_of(self, shuffle_seed: int | None, draws: Draws, indices: list[Any]) -> EpochStart:
         """Describes the beginning of an epoch, apart from the contents of its first batch."""
         return EpochStart(
-            loader=self.description,
+            loader=self.kind,
             seeds=self.seeds,
             shuffle_seed=shuffle_seed,
             draws=draws.states,
@@ -344,8 +386,8 @@ class _Tap:
     def load(self, loader: Any) -> Iterator[tuple[Any, int]]:  # noqa: ANN401 - private members
         """Starts the loader, and returns each batch with its number of samples."""
         self._is_batched = loader.batch_sampler is not None
-        if loader._iterator is not None:  # Persistent workers keep their iterator.
-            loader._iterator._index_sampler = self
+        if (kept := getattr(loader, "_iterator", None)) is not None:  # By persistent workers.
+            kept._index_sampler = self
         with loaders.swapped(loader, **{_sampler_name(loader): self}):
             batches = iter(loader)
         batches._index_sampler = loader._index_sampler

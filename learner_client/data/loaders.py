@@ -21,6 +21,9 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from learner_client.data.record import LoaderKind
+from learner_client.private_names import Warn, private_name
+
 MAX_VALUES: Final = 8
 """Values of one batch that are looked at."""
 _MAX_ELEMENTS: Final = 4096
@@ -62,15 +65,18 @@ def has_state(loader: object) -> bool:
     return is_enabled and has_methods and not isinstance(loader, Iterator)
 
 
-def is_indexed(loader: object) -> bool:
+def is_indexed(loader: object, warn: Warn) -> bool:
     """Whether it is an ordinary ``DataLoader`` whose indices can be skipped without loading."""
-    return (
-        isinstance(loader, DataLoader)
-        and type(loader).__iter__ is DataLoader.__iter__
-        and type(loader)._get_iterator is DataLoader._get_iterator
-        and not isinstance(loader.dataset, IterableDataset)
-        and not any(map(has_state, parts_of(loader)))
+    if not isinstance(loader, DataLoader) or type(loader).__iter__ is not DataLoader.__iter__:
+        return False
+    if isinstance(loader.dataset, IterableDataset) or any(map(has_state, parts_of(loader))):
+        return False
+    without = "a loader reaches its place by loading and dropping batches"
+    start, sampler = (
+        private_name(f"torch.utils.data:DataLoader.{name}", without=without, warn=warn)
+        for name in ("_get_iterator", "_index_sampler")
     )
+    return bool(start and sampler) and type(loader)._get_iterator is start
 
 
 def has_own_batches(loader: object) -> bool:
@@ -92,16 +98,13 @@ def length_of(value: Any) -> int:  # noqa: ANN401 - it may have no length
     return 0
 
 
-def describe(loader: object) -> str:
-    """Names a loader's classes and numbers of samples. The batch size plays no part."""
-    parts = [loader]
+def kind_of(loader: object) -> LoaderKind:
+    """Returns a loader's classes and numbers of samples."""
+    parts, num_workers = [loader], None
     if isinstance(loader, DataLoader):
         parts = [loader.dataset, getattr(loader.batch_sampler, "sampler", loader.sampler)]
-    text = " with ".join(f"{type(x).__name__} of {length_of(x) or 'any length'}" for x in parts)
-    # A stream's workers take turns, so their number determines the order.
-    if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
-        return f"{text} and {loader.num_workers} workers"
-    return text
+        num_workers = loader.num_workers if isinstance(loader.dataset, IterableDataset) else None
+    return LoaderKind([type(x).__name__ for x in parts], list(map(length_of, parts)), num_workers)
 
 
 @contextlib.contextmanager

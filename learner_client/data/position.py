@@ -9,28 +9,30 @@ from __future__ import annotations
 
 import itertools
 import logging
+import sys
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 
+from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.openings import Opening
 from learner_client.data import loaders
-from learner_client.data.reader import Reader
-from learner_client.data.recognition import Match, is_alike
-from learner_client.data.record import Mark, Note, NoteWriter, Place, Record, Tally
+from learner_client.data.reader import MANY_STEPS, Reader
+from learner_client.data.recognition import Continuation, Similarity, is_alike
+from learner_client.data.record import LoaderPosition, Note, NoteWriter, Place, Record
+from learner_client.data.sources import SourceCounts
+from learner_client.private_names import Warn, log_warning
 
 _LOG: Final = logging.getLogger("learner_client")
 
 T = TypeVar("T")
 
 _MAX_UNCLAIMED: Final = 16
-"""Marks that are kept for loaders that this process has not opened, such as a later stage's."""
-_MANY_STEPS: Final = 20
-"""A ``GradScaler`` skips fewer steps in a row."""
+"""Positions that are kept for loaders that this process has not opened, such as a later stage's."""
 
 
-class Arrival(NamedTuple):
+class JoinResult(NamedTuple):
     """The state in which a process has joined its run.
 
     Attributes:
@@ -38,6 +40,7 @@ class Arrival(NamedTuple):
         is_leased: whether the run leases its data, so that the leases hold the position.
         has_checkpoints: whether the learner saves the script's state.
         restores_itself: whether the script has declared that it does so.
+        resumes: whether the service ``data_position`` is on.
     """
 
     local_step: int = 0
@@ -48,44 +51,62 @@ class Arrival(NamedTuple):
     is_leased: bool = False
     has_checkpoints: bool = True
     restores_itself: bool = False
+    resumes: bool = True
 
 
 class DataPosition:
     """The position of one process in all the data that its script or trainer reads.
 
+    By itself, it continues only the loaders that verifiably have the recorded data. Guesses add to
+    that through `similarity`, `without_record` and `take`.
+
+    Args:
+        warn: raises a warning in the run.
+
     Attributes:
         first_opening: the first batches of the learner's first process, with or without a loader.
         note: the record as of the last inner step.
         trainer: see `Record`.
+        sources: the counts of this library's own sources.
+        joined: the state in which this process has joined.
+        is_record_lost: whether the leader had a record that this process cannot read.
+        similarity: matches loaders that cannot be verified.
+        without_record: may position a reader after earlier steps that have left no record.
+        take: takes each batch from its reader.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn = log_warning) -> None:
         self.first_opening: Opening | None = None
         self.note = Note()
         self.trainer: dict[str, Any] = {}
-        self._arrival = Arrival()
+        self.sources = SourceCounts(warn)
+        self.joined = JoinResult()
+        self.is_record_lost = False
+        self.similarity: Similarity | None = None
+        self.without_record: Callable[[Reader[Any]], None] | None = None
+        self.take: Callable[..., Any] = Reader.take
+        self._warn = warn
         self._writer = NoteWriter()
-        self._found = Record([], [], {})
+        self._found = Record([], None, {})
         """The record of the process before this one."""
         self._local_step = 0
         """The local step of the newest record."""
-        self._unclaimed: list[Mark] = []
-        self._recorded: list[tuple[Mark, Any]] = []
+        self._unclaimed: list[LoaderPosition] = []
+        self._recorded: list[tuple[LoaderPosition, Any]] = []
         """The marks of the last inner step, each with its reader's `Epochs`."""
-        self._tallies: list[Tally] = []
         self._of_0_3_0: dict[str, Any] = {}
         self._waiting: weakref.WeakValueDictionary[int, Reader[Any]] = weakref.WeakValueDictionary()
         self._numbers = itertools.count()
         self._open: list[Reader[Any]] = []
         self._has_stepped = False
-        self._warnings: list[str] = []
 
-    def join(self, arrival: Arrival) -> None:
+    def join(self, joined: JoinResult) -> None:
         """Takes the result of the join. Call it after `load_state_dict`, and before `load_note`."""
-        self._arrival = arrival
-        if self._found.shard not in (None, arrival.shard) and not arrival.is_leased:
+        self.joined = joined
+        if self._found.shard not in (None, joined.shard) and not joined.is_leased:
             self._local_step = 0  # A branch has given this id another shard.
-            self._load(Record([], [], self.trainer))
+            self._load(Record([], None, self.trainer))
+        self._load_sources()
 
     def add(
         self,
@@ -95,7 +116,7 @@ class DataPosition:
         batches_per_step: int | None = None,
     ) -> Reader[T]:
         """Registers a `Reader`, without starting its loader."""
-        reader = Reader(loader, start, shuffle_seed, batches_per_step)
+        reader = Reader(loader, start, shuffle_seed, batches_per_step, self._warn)
         self._waiting[next(self._numbers)] = reader
         return reader
 
@@ -103,9 +124,9 @@ class DataPosition:
         """Takes a reader to its ``start``, or to where an earlier process was."""
         waiting = list(self._waiting.values())
         for each in waiting:
-            each.epochs.share = list(self._arrival.share)
+            each.epochs.share = list(self.joined.share)
         if reader.start:
-            self._skip(reader, reader.start)
+            self.skip(reader, reader.start)
         elif reader in waiting and self._may_resume(reader):
             self._waiting.clear()  # The readers of a zip must resume together.
             self._resume([x for x in waiting if self._may_resume(x)])
@@ -114,34 +135,8 @@ class DataPosition:
 
     def next_batch(self, reader: Reader[T], *, within_epoch: bool = False) -> T:
         """Returns the next batch of a reader that has begun. Raises what its loader raises."""
-        if not (self._has_stepped or reader.is_rewound or reader.batches_per_step):
-            self._undo_second_skip(reader)
-        return reader.take(within_epoch=within_epoch)
-
-    def samples_before(self, tally: Tally, local_step: int) -> int:
-        """Returns the samples that this rank's share of a source has given up to a local step.
-
-        Args:
-            tally: describes the source, which is recorded from now on. Its offset is ignored.
-            local_step: the current one.
-        """
-        earlier = [x for x in self._found.tallies if x.source == tally.source]
-        if same := [x for x in (*self._tallies, *earlier) if x._replace(offset=0) == tally]:
-            tally = same[0]
-        elif len(earlier) == 1 and not self._has_stepped:
-            [old] = earlier
-            num_taken = (old.offset + local_step * old.per_step) * old.num_shares
-            offset = num_taken // tally.num_shares - local_step * tally.per_step
-            tally = tally._replace(offset=offset)
-            if old.num_shares != tally.num_shares:
-                self._warnings.append(
-                    f"{tally.source} is divided into {tally.num_shares} shares instead of "
-                    f"{old.num_shares}. It continues at its count of samples in another order, so "
-                    "this epoch repeats some; data_mode = leases avoids that"
-                )
-        if tally not in self._tallies:
-            self._tallies = [*self._tallies[-_MAX_UNCLAIMED:], tally]
-        return max(tally.offset + local_step * tally.per_step, 0)
+        batch: T = self.take(reader, within_epoch=within_epoch)
+        return batch
 
     def close(self, reader: Reader[T]) -> None:
         """Ends a reader. Idempotent."""
@@ -154,18 +149,16 @@ class DataPosition:
                 idle = replace(reader.mark, fewest_per_step=None)
                 self._unclaimed.insert(0, idle if self._has_stepped else reader.mark)
 
-    def on_step(self, local_step: int) -> list[str]:
-        """Records the loaders that feed the training, at the end of the step with this number.
-
-        Returns:
-            Warnings about the data after a restart. Only a process's first step has any.
-        """
-        warnings = [] if self._has_stepped else self._end_resuming()
+    def on_step(self, local_step: int) -> None:
+        """Records the data that feeds the training, at the end of the step with this number."""
+        if not self._has_stepped:
+            self._end_resuming()
         self._local_step = local_step
         self._recorded = [(mark, x.epochs) for x in self._open if (mark := x.end_step())]
         self._open = [x for x in self._open if not x.is_closed]
+        if not self.joined.is_leased:
+            self.sources.on_step()
         self._take_note()
-        return warnings
 
     @property
     def num_passes(self) -> float | None:
@@ -196,7 +189,7 @@ class DataPosition:
         if "starts" not in state:
             self._of_0_3_0 = dict(state) if "batches" in state else {}
             return
-        record = Record.read(Note(state["starts"], state["places"]))
+        record = Record.read(Note(state["starts"], state["places"]), self._local_step)
         marks = [
             replace(mark, state=saved and (saved[0], Place(*saved[1])))
             for mark, saved in zip(record.marks, state["states"], strict=False)
@@ -214,8 +207,9 @@ class DataPosition:
         if local_step <= self._local_step:
             return
         try:
-            record = Record.read(note)
+            record = Record.read(note, local_step)
         except (ValueError, TypeError, KeyError):  # A later release wrote it.
+            self.is_record_lost = not self._local_step
             return
         older = self._unclaimed
         marks = []
@@ -231,21 +225,29 @@ class DataPosition:
         self._found = record._replace(marks=[replace(x, state=None) for x in record.marks])
         self._unclaimed = record.marks
         self.trainer = record.trainer
+        self._load_sources()
 
-    def _idle_marks(self) -> list[Mark]:
+    def _load_sources(self) -> None:
+        local_step, counts = self.joined.local_step, self._found.sources
+        self.sources.load(
+            [x.after(local_step - self._local_step) for x in counts or ()],
+            unrecorded_steps=local_step if counts is None else 0,
+        )
+
+    def _idle_marks(self) -> list[LoaderPosition]:
         """Returns the marks of earlier processes that no step of this one has replaced."""
         claimed = [x.mark for x in self._open if x.mark is not None and not self._has_stepped]
         return claimed + self._unclaimed[:_MAX_UNCLAIMED]
 
     def _take_note(self) -> None:
         marks = [mark for mark, _ in self._recorded] + self._idle_marks()
-        arrival = self._arrival
+        joined = self.joined
         record = Record(
-            [] if arrival.is_leased else marks,
-            self._tallies,
+            [] if joined.is_leased else marks,
+            self.sources.counts,
             self.trainer,
-            arrival.run_uid,
-            arrival.shard,
+            joined.run_uid,
+            joined.shard,
         )
         if not self._has_stepped:
             record = self._found._replace(marks=marks)
@@ -256,58 +258,61 @@ class DataPosition:
     @property
     def _is_inherited(self) -> bool:
         """Whether the record that this process found is not of its own branch."""
-        return self._arrival.is_branch and self._found.run_uid != self._arrival.run_uid
+        return self.joined.is_branch and self._found.run_uid != self.joined.run_uid
 
     @property
     def _num_later_steps(self) -> int:
         """The steps that earlier processes took after that record."""
-        return max(self._arrival.local_step - self._local_step, 0)
+        return max(self.joined.local_step - self._local_step, 0)
 
     def _may_resume(self, reader: Reader[Any]) -> bool:
         """Whether the record positions a reader, and not the script."""
-        arrival = self._arrival
-        if arrival.is_leased or reader.start:
+        joined = self.joined
+        if joined.is_leased or reader.start or not joined.resumes:
             return False
         if reader.batches_per_step:
             return reader.start is None
-        if arrival.restores_itself:
+        if joined.restores_itself:
             return False
         if reader.start == 0:  # In a branch, this discards only the parent's position.
-            is_restart = arrival.is_branch and not (self._is_inherited or self._has_stepped)
+            is_restart = joined.is_branch and not (self._is_inherited or self._has_stepped)
             return is_restart and reader.is_restartable
-        return arrival.has_checkpoints or reader.is_restartable
+        return joined.has_checkpoints or reader.is_restartable
 
-    def _fits(self, reader: Reader[Any], mark: Mark) -> bool:
-        is_current = mark.fewest_per_step is not None
-        if reader.start == 0 and not is_current:
+    def _fits(self, reader: Reader[Any], mark: LoaderPosition) -> bool:
+        if reader.start == 0 and mark.fewest_per_step is None:
             return False
-        return reader.fits(mark, is_current=is_current, is_inherited=self._is_inherited)
+        is_counted = self._found.sources is not None
+        if is_counted and reader.meter and self.sources.recorded(reader.meter) is None:
+            return False  # The mark's state is that of another source.
+        return reader.fits(mark, self.similarity, is_inherited=self._is_inherited)
 
     def _resume(self, readers: Sequence[Reader[Any]]) -> None:
         self._open += readers
         if self._of_0_3_0:
             self._resume_as_0_3_0(readers)
             return
-        if not (self._found.marks or self._has_stepped):
+        if self.joined.local_step and not (self._found.marks or self._has_stepped):
             for reader in readers:
-                self._resume_by_steps(reader)
+                if self.without_record is not None and not reader.is_self_positioned:
+                    self.without_record(reader)
         resumed = self._claim_marks(readers)
         for reader, mark in resumed.items():
-            _LOG.warning(  # A script that has not set up logging shows nothing less.
-                "%s continues after %d batches%s%s",
-                mark.start.loader,
-                mark.place.num_batches,
-                "" if reader.epochs.is_indexed or mark.state else ", which it loads and drops",
-                _advice(reader, "; to begin anew, pass start=0 to batches()"),
+            _announce(
+                f"{mark.start.loader} continues after {mark.place.num_batches} batches"
+                + ("" if reader.epochs.is_indexed or mark.state else ", which it loads and drops")
+                + reader.advice("; to begin anew, pass start=0 to batches()")
             )
             reader.resume(mark, self._num_later_steps)
+            if self.similarity is not None and reader.match and reader.match.doubt:
+                self.similarity.on_resumed(reader, reader.match)
         for reader, mark in resumed.items():  # A loader's own state may be past its mark.
             peers = (x for x in resumed if resumed[x].place.num_batches == mark.place.num_batches)
             reader.skip_to(max(x.num_skipped for x in peers))
 
-    def _claim_marks(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], Mark]:
+    def _claim_marks(self, readers: Sequence[Reader[Any]]) -> dict[Reader[Any], LoaderPosition]:
         """Finds each reader's mark. Loaders that have not changed choose first."""
-        found: dict[Reader[Any], Mark] = {}
+        found: dict[Reader[Any], LoaderPosition] = {}
         for wants_alike, reader in itertools.product((True, False), readers):
             marks = (x for x in self._unclaimed if is_alike(reader.epochs, x.start) == wants_alike)
             fitting = (x for x in marks if self._fits(reader, x))
@@ -315,28 +320,19 @@ class DataPosition:
                 found[reader] = mark
                 self._unclaimed = [x for x in self._unclaimed if x is not mark]
         # Loaders that gave equally many batches were read in step, and must stay so.
-        behind = {x.place.num_batches for x in self._unclaimed if len(found) < len(readers)}
+        is_any_new = any(x not in found and not x.is_self_positioned for x in readers)
+        behind = {x.place.num_batches for x in self._unclaimed if is_any_new}
         for reader, mark in reversed(list(found.items())):
             if mark.place.num_batches in behind:
                 reader.give_up()
                 self._unclaimed.insert(0, found.pop(reader))
         return found
 
-    def _resume_by_steps(self, reader: Reader[Any]) -> None:
-        """Skips by the local step, if the record of those steps is lost."""
-        arrival = self._arrival
-        # Without checkpoints, or in a branch, the steps may well have had other data.
-        is_lost = arrival.has_checkpoints and not (self._local_step or arrival.is_branch)
-        may_skip = reader.batches_per_step or (is_lost and reader.is_restartable)
-        if arrival.local_step and may_skip and not loaders.follows_local_step(reader.epochs.loader):
-            self._skip(reader, arrival.local_step * (reader.batches_per_step or 1))
-            reader.match = Match(reader.epochs.place, "no record of its position is left")
-
     def _resume_as_0_3_0(self, readers: Sequence[Reader[Any]]) -> None:
         """Continues by the count that 0.3.0 kept of its first loader, in that epoch's order."""
         saved, self._of_0_3_0 = self._of_0_3_0, {}
         count = saved["batches"] + self._num_later_steps
-        _LOG.warning("batches() continues after %d batches; to begin anew, pass start=0", count)
+        _announce(f"batches() continues after {count} batches; to begin anew, pass start=0")
         first = readers[0].epochs
         if "loader" in saved and loaders.has_state(first.loader):
             first.load(saved["loader"], Place(saved["epoch"]), {})
@@ -346,13 +342,13 @@ class DataPosition:
                 if loaders.length_of(other.epochs.loader) == loaders.length_of(first.loader) > 0:
                     other.epochs.skip(count, {}, other.shuffle_seed)
         for reader in readers:
-            reader.match = Match(reader.epochs.place)
+            reader.match = Continuation(reader.epochs.place)
 
-    def _skip(self, reader: Reader[Any], num_batches: int) -> None:
-        """Skips as the script asks, in the order that the epoch had before, if that is recorded."""
+    def skip(self, reader: Reader[Any], num_batches: int) -> None:
+        """Skips batches, in the order that their last epoch had before, if that is recorded."""
         epochs = reader.epochs
         epoch, num_left = epochs.epoch_after(num_batches)
-        wanted = epochs.description, epochs.seeds, epoch
+        wanted = epochs.kind, epochs.seeds, epoch
         known = [
             x for x in self._unclaimed if (x.start.loader, x.start.seeds, x.place[0]) == wanted
         ]
@@ -360,116 +356,90 @@ class DataPosition:
         self._unclaimed = [x for x in self._unclaimed if not known or x is not known[0]]
         epochs.skip(num_batches, draws, self._of_0_3_0.get("seed", reader.shuffle_seed))
         reader.num_skipped = num_batches
-        if num_left and not known and epochs.is_indexed and epochs.is_shuffled_globally:
-            _LOG.warning(
-                "batches() skips %d batches of an order that is drawn anew, so this epoch may "
-                "repeat samples; pass shuffle_seed=learner.shard for an order that recurs",
-                num_left,
+        is_drawn_anew = not known and epochs.is_indexed and epochs.is_shuffled_globally
+        if reader.start and num_left and is_drawn_anew:
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"batches() skips {num_left} batches of an order that is drawn anew, so this epoch "
+                "may repeat samples; pass shuffle_seed=learner.shard for an order that recurs",
             )
 
-    def _undo_second_skip(self, reader: Reader[Any]) -> None:
-        """Returns to the mark if the script has dropped as many batches as were skipped.
-
-        It has not trained on them, so nothing is lost even if it had another reason to drop them.
-        """
-        if reader.match is None or isinstance(reader.epochs.loader, Iterator):
-            return
-        skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
-        most_per_step = _MANY_STEPS if reader.mark is None else reader.mark.most_per_step
-        if reader.num_given <= most_per_step or reader.num_given not in skipped:
-            return
-        if reader.has_dropped_batch or _has_skipped_too(reader):
-            self._rewind(reader)
-        else:  # It may accumulate more batches than before, or a GradScaler skips its steps.
-            self._warnings.append(
-                f"before its first step, the script computed on {reader.num_given} batches, as "
-                "many as batches() had skipped. They count as trained; if the script only replays "
-                "them to find its place, pass start=0"
-            )
-
-    def _rewind(self, reader: Reader[Any]) -> None:
+    def rewind(self, reader: Reader[Any]) -> None:
+        """Takes a reader that has resumed back to that place. No step may have used it yet."""
         reader.epochs.rewind()
         reader.num_given = 0
-        reader.is_rewound = True
         if reader.mark is None:
-            self._skip(reader, reader.num_skipped)
+            self.skip(reader, reader.num_skipped)
         elif self._fits(reader, reader.mark):
             reader.resume(reader.mark, self._num_later_steps)
 
-    def _end_resuming(self) -> list[str]:
-        """Judges the readers at the process's first step, and returns the warnings."""
-        for reader in self._open if self._arrival.local_step else ():
-            if not loaders.follows_local_step(reader.epochs.loader):
-                self._warnings += filter(None, [self._warning_of(reader)])
-            if _has_skipped_too(reader) and reader.is_restartable:
-                self._rewind(reader)
+    def _end_resuming(self) -> None:
+        """Judges the readers at the process's first step."""
+        for reader in self._open if self.joined.local_step else ():
+            if not reader.is_self_positioned and (warning := self._warning_of(reader)):
+                self._warn(Reason.DATA_NOT_RESUMED, warning)
         self._unclaimed = [replace(x, fewest_per_step=None) for x in self._unclaimed]
         self._of_0_3_0 = {}
         self._has_stepped = True
-        return self._warnings
 
     def _warning_of(self, reader: Reader[Any]) -> str:
-        name = reader.epochs.description
         if reader.match is None:
             return self._warning_of_beginning(reader) if reader.num_given else ""
-        if _has_skipped_too(reader):
+        if reader.has_skipped_too:
             return (
                 f"the script took {reader.num_given} batches before its first step, although "
                 "batches() had resumed; if the script skips data by itself, pass start=0"
             )
         if reader.epochs.is_approximate:
             return (
-                f"{name} continues at its count of samples, but draws random numbers within an "
+                f"{reader.epochs.kind} continues at its count, but draws random numbers within an "
                 "epoch that cannot be repeated. If those choose the samples, some will come "
                 "twice; draw them from a generator that is seeded for each epoch"
-            ) + _advice(reader, ", or seed it with learner.seed() and pass start=0")
-        if reader.match.doubt:
-            epoch, num_samples, _ = reader.match.place
-            return (
-                f"{name} continues by count, at sample {num_samples} of epoch {epoch}, because "
-                f"{reader.match.doubt}. If the order has changed, this epoch repeats some samples "
-                "and leaves out others"
-            ) + _advice(reader, ". For new data or another place, pass start to batches()")
+            ) + reader.advice(", or seed it with learner.seed() and pass start=0")
         return ""
 
     def _warning_of_beginning(self, reader: Reader[Any]) -> str:
         """Returns the warning for a reader that the record has not positioned, if it needs one."""
         epochs = reader.epochs
-        local_step = self._arrival.local_step
-        began = f"after {local_step} inner steps, {epochs.description} begins at its first batch"
+        local_step = self.joined.local_step
+        began = f"after {local_step} inner steps, {epochs.kind} begins at its first batch"
         if reader.start is None and self._may_resume(reader):
             found = ", ".join(
                 f"{x.start.loader} after {x.place.num_batches} batches" for x in self._unclaimed
             )
-            why = f"its samples are not those of {found}" if found else "it has no record"
-            return f"{began}, because {why}" + _advice(
-                reader,
-                ". Pass start=0 to batches() if that is right, or start=learner.local_step times "
-                "the batches per step to skip anyway",
+            why = (
+                f"its samples are not known to be those of {found}" if found else "it has no record"
             )
+            return f"{began}, because {why}" + self._remedy(reader)
         is_repeated = epochs.start is not None and any(
             x.fewest_per_step
             and x.start.values == epochs.start.values != []
-            and x.place.num_batches > _MANY_STEPS * epochs.place.num_batches
+            and x.place.num_batches > MANY_STEPS * epochs.place.num_batches
             for x in self._unclaimed
         )
-        if is_repeated and not (self._is_inherited or self._arrival.restores_itself):
+        if is_repeated and not (self._is_inherited or self.joined.restores_itself):
             return (
-                f"{began}, and repeats data. To continue instead, give the learner checkpoints "
-                "and call batches() without start"
+                f"{began}, and repeats data. To continue instead, give the learner checkpoints, "
+                "keep data_position in automatic, and call batches() without start"
             )
         return ""
 
+    def _remedy(self, reader: Reader[Any]) -> str:
+        """Returns the ways to continue a reader that has begun anew."""
+        remedy = reader.advice(
+            ". Pass start=0 to batches() if that is right, or start=learner.local_step times the "
+            "batches per step to skip anyway"
+        )
+        if self._unclaimed and self.similarity is None:
+            return f"{remedy}. With +similar_data in automatic, such data may continue by count"
+        if reader.batches_per_step and not self._unclaimed and self.without_record is None:
+            return ". With +data_by_steps in automatic, it continues by the number of steps"
+        return remedy
 
-def _has_skipped_too(reader: Reader[Any]) -> bool:
-    """Whether the script took far more batches for its first step than for any step before."""
-    if reader.mark is None or reader.batches_per_step:
-        return False
-    num_taken = reader.num_given * reader.epochs.batch_size
-    usual = reader.mark.most_per_step * max(reader.mark.start.batch_size, reader.epochs.batch_size)
-    return num_taken > _MANY_STEPS * usual
 
-
-def _advice(reader: Reader[Any], text: str) -> str:
-    """Returns advice on ``start``, unless a trainer reads the loader or it has been followed."""
-    return text if reader.start is None and not reader.batches_per_step else ""
+def _announce(message: str) -> None:
+    """Logs a resume. A script that has not set up logging would show only warnings."""
+    if _LOG.hasHandlers():
+        _LOG.info("%s", message)
+    else:
+        sys.stderr.write(f"{message}\n")

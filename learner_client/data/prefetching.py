@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Container
 from typing import Any
 
+from learner_client.private_names import Warn, private_name
+
 
 class Prefetch:
     """The samples that one pass of a loader has taken last, with no other taker in between.
@@ -49,6 +51,15 @@ class Prefetch:
                 break
             del self._sizes[number]
         return self._sizes.total()
+
+
+def check_support(warn: Warn) -> None:
+    """Warns if this version of PyTorch hides the `calling_iterator`."""
+    private_name(
+        "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._try_put_index",
+        without="samples that wait in a loader's workers count as trained without record_samples",
+        warn=warn,
+    )
 
 
 def calling_iterator() -> object | None:

@@ -5,17 +5,21 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-import torch
+from torch.utils.data import DataLoader
 
 from learner_client.data import loaders
 from learner_client.data.epochs import Epochs
-from learner_client.data.recognition import Match, recognize
-from learner_client.data.record import EpochStart, Mark, Place
+from learner_client.data.recognition import Candidate, Continuation, Similarity, recognize
+from learner_client.data.record import EpochStart, LoaderPosition, Place
+from learner_client.data.sources import SourceMeter
+from learner_client.private_names import Warn
 
 T = TypeVar("T")
 
+MANY_STEPS: Final = 20
+"""A ``GradScaler`` skips fewer steps in a row."""
 _MAX_AHEAD: Final = 256
 
 
@@ -23,6 +27,8 @@ class Reader(Generic[T]):
     """One call of ``batches`` or ``resume_loader``.
 
     Attributes:
+        is_self_positioned: whether it reads from one of this library's sources.
+        meter: that of the source, if the size of the batches is known.
         start: the number of batches that the script asked to skip, if it did.
         batches_per_step: as a trainer has stated it; None for ``batches``.
         mark: the mark at which it resumed.
@@ -40,19 +46,19 @@ class Reader(Generic[T]):
         start: int | None,
         shuffle_seed: int | None,
         batches_per_step: int | None,
+        warn: Warn,
     ) -> None:
-        self.epochs = Epochs(loader, shuffle_seed)
+        self.epochs = Epochs(loader, shuffle_seed, warn)
+        self.is_self_positioned = loaders.follows_local_step(loader)
+        self.meter, self._samples_per_batch = _meter_of(loader)
         self.start = start
         self.shuffle_seed = shuffle_seed
         self.batches_per_step = batches_per_step
-        self.mark: Mark | None = None
-        self.match: Match | None = None
+        self.mark: LoaderPosition | None = None
+        self.match: Continuation | None = None
         self.num_skipped = self.num_given = self.num_ahead = self.num_steps = 0
-        self.has_begun = self.is_closed = self.is_rewound = False
+        self.has_begun = self.is_closed = False
         self.ended_at: int | None = None
-        self._num_nodes: int | None = None
-        """`_num_autograd_nodes` when the last batch was given."""
-        self._has_dropped = False
         self._most_per_step = 0
         self._fewest_per_step: int | None = None
         self._earlier: deque[tuple[EpochStart | None, Place]] = deque(maxlen=_MAX_AHEAD)
@@ -64,25 +70,35 @@ class Reader(Generic[T]):
         return not any(isinstance(x, Iterator) or loaders.has_state(x) for x in parts)
 
     @property
-    def has_dropped_batch(self) -> bool:
-        """Whether one of its batches was not followed by a forward pass with gradients."""
-        return self._has_dropped or self._num_nodes == _num_autograd_nodes()
+    def has_skipped_too(self) -> bool:
+        """Whether the script took far more batches for its first step than for any step before."""
+        if self.mark is None or self.batches_per_step:
+            return False
+        size = self.epochs.batch_size
+        usual = self.mark.most_per_step * max(self.mark.start.batch_size, size)
+        return self.num_given * size > MANY_STEPS * usual
+
+    def advice(self, text: str) -> str:
+        """Returns advice on ``start``, unless a trainer reads the loader or it was followed."""
+        return text if self.start is None and not self.batches_per_step else ""
 
     def take(self, *, within_epoch: bool) -> T:
         """Returns the next batch. Raises what the loader raises."""
-        self._has_dropped = self.has_dropped_batch
         before = self.epochs.start, self.epochs.place
         batch = self.epochs.next_in_epoch() if within_epoch else next(self.epochs)
         self._earlier.append(before)
         self.num_given += 1
-        self._num_nodes = _num_autograd_nodes()
+        if self.meter is not None:
+            self.meter.on_given(self._samples_per_batch)
         return batch
 
-    def end_step(self) -> Mark | None:
+    def end_step(self) -> LoaderPosition | None:
         """Returns the place after the trained batches, if this loader feeds the training."""
         num_ahead = max(min(self.num_ahead, self.num_given, len(self._earlier)), 0)
         num_trained = self.num_given - num_ahead
         self.num_given = num_ahead
+        if self.meter is not None:
+            self.meter.num_ahead = num_ahead * self._samples_per_batch
         self.num_steps += bool(num_trained)
         self._most_per_step = max(self._most_per_step, num_trained)
         if self._fewest_per_step is None or num_trained < self._fewest_per_step:
@@ -95,19 +111,21 @@ class Reader(Generic[T]):
             return None
         # A first step may include batches that the script dropped, or that a GradScaler skipped.
         fewest = self._fewest_per_step if self.num_steps > 1 else min(num_trained, 1)
-        return Mark(start, place, self._most_per_step, fewest)
+        return LoaderPosition(start, place, self._most_per_step, fewest)
 
-    def fits(self, mark: Mark, *, is_current: bool, is_inherited: bool) -> bool:
+    def fits(
+        self, mark: LoaderPosition, similarity: Similarity | None, *, is_inherited: bool
+    ) -> bool:
         """Whether the loader continues at a mark. If so, `resume` or `give_up` must follow."""
-        epochs = self.epochs
         # A state includes the loader's generators, and only the first epoch begins without it.
         if self._can_load(mark) and (not is_inherited or mark.place.epoch):
-            self.match = Match(mark.place)
+            self.match = Continuation(mark.place)
+        elif self.is_self_positioned:
+            self.match = None
         else:
-            is_current &= not loaders.follows_local_step(epochs.loader)
-            self.match = recognize(
-                epochs, mark.start, mark.place, is_current=is_current, is_inherited=is_inherited
-            )
+            is_current = mark.fewest_per_step is not None
+            candidate = Candidate(mark.start, mark.place, is_current, is_inherited)
+            self.match = recognize(self.epochs, candidate, similarity)
         return self.match is not None
 
     def give_up(self) -> None:
@@ -115,7 +133,7 @@ class Reader(Generic[T]):
         self.epochs.give_up()
         self.match = None
 
-    def resume(self, mark: Mark, num_later_steps: int) -> None:
+    def resume(self, mark: LoaderPosition, num_later_steps: int) -> None:
         """Goes to a mark that `fits`, and past the batches of the steps that followed it."""
         assert self.match is not None, "it fits"
         epochs = self.epochs
@@ -136,11 +154,20 @@ class Reader(Generic[T]):
         deque(itertools.islice(self.epochs, num_left), maxlen=0)
         self.num_skipped = self.epochs.place.num_batches
 
-    def _can_load(self, mark: Mark) -> bool:
+    def _can_load(self, mark: LoaderPosition) -> bool:
         has_state = mark.state is not None and loaders.has_state(self.epochs.loader)
-        return has_state and mark.start.loader == self.epochs.description
+        return has_state and mark.start.loader == self.epochs.kind
 
 
-def _num_autograd_nodes() -> int:
-    """Counts the operations that autograd has recorded on this thread. It needs no hook."""
-    return torch._C._autograd._get_sequence_nr()
+def _meter_of(loader: object) -> tuple[SourceMeter | None, int]:
+    """Returns the meter of the source that a loader reads directly, and the samples per batch."""
+    parts, group = [loader], 1
+    # Accelerate's loaders have this attribute, and may cut or join the batches.
+    if isinstance(loader, DataLoader) and not hasattr(loader, "base_dataloader"):
+        parts = [loader.dataset, loader.batch_sampler, loader.sampler]
+        group = loader.batch_size or 1
+    for part in parts:
+        if getattr(type(part), "follows_local_step", False) and hasattr(part, "_meter"):
+            source: Any = part
+            return source._meter, group * source._samples_per_item
+    return None, 0

@@ -5,64 +5,94 @@ See docs/resuming-data.md for the rule.
 
 from __future__ import annotations
 
-import math
-import re
 from collections.abc import Iterator
 from dataclasses import replace
-from fractions import Fraction
-from typing import Any, NamedTuple
-
-import torch
-from torch.utils.data import DataLoader
+from typing import Any, NamedTuple, Protocol
 
 from learner_client.data import loaders
-from learner_client.data.draws import GLOBAL
 from learner_client.data.epochs import Epochs
 from learner_client.data.record import EpochStart, Place
 
 
-class Match(NamedTuple):
+class Candidate(NamedTuple):
+    """A recorded position at which a loader might continue.
+
+    Attributes:
+        start: the beginning of the recorded epoch.
+        is_current: whether it fed the last step before this one. Only then is a loader that has
+            changed, or that cannot be compared, likely to have the same data.
+        is_inherited: whether the record is that of a branch's parent.
+    """
+
+    start: EpochStart
+    place: Place
+    is_current: bool
+    is_inherited: bool
+
+
+class Continuation(NamedTuple):
     """The place at which a loader continues. A ``doubt`` says why that is only a count."""
 
     place: Place
     doubt: str = ""
 
 
+class Similarity(Protocol):
+    """A guess about the loaders that can be neither verified nor ruled out."""
+
+    def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
+        """Like `recognize`, for data that is divided anew."""
+
+    def match_unverified(
+        self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool
+    ) -> Continuation | None:
+        """Judges a loader after a ``compare`` that has found no other samples."""
+
+    def on_resumed(self, reader: Any, match: Continuation) -> None:  # noqa: ANN401 - a Reader
+        """Takes each reader that continues at one of its matches."""
+
+
 def is_alike(epochs: Epochs[Any], start: EpochStart) -> bool:
     """Whether a loader has the recorded classes, lengths and seeds."""
-    return (start.loader, start.seeds) == (epochs.description, epochs.seeds)
+    return (start.loader, start.seeds) == (epochs.kind, epochs.seeds)
+
+
+def is_dealt(epochs: Epochs[Any], start: EpochStart) -> bool:
+    """Whether whole batches may be dealt out, so that rank 0 has the same first one at any size."""
+    return loaders.has_own_batches(epochs.loader) or (start.size == 1 and not start.length)
 
 
 def recognize(
-    epochs: Epochs[Any], start: EpochStart, place: Place, *, is_current: bool, is_inherited: bool
-) -> Match | None:
-    """Returns None for other data. Otherwise ``advance`` or ``give_up`` must follow.
+    epochs: Epochs[Any], candidate: Candidate, similarity: Similarity | None
+) -> Continuation | None:
+    """Returns where a loader that has not begun continues, or None.
 
-    Args:
-        epochs: the loader, which has not begun.
-        start: the beginning of the recorded epoch.
-        place: the recorded place.
-        is_current: whether the record fed the last step before this one. Only then is a loader
-            that has changed, or that cannot be compared, likely to have the same data.
-        is_inherited: whether the record is that of a branch's parent.
+    Unless it is None, ``advance`` or ``give_up`` must follow. Without ``similarity``, only a loader
+    that shows the recorded samples continues.
     """
+    start, place, is_current, _ = candidate
     if not epochs.can_reach(place.epoch):
         return None
     if is_current and _is_divided_anew(epochs, start):
-        return _match_share(epochs, start, place, is_inherited=is_inherited)
+        if similarity is not None:
+            return similarity.match_share(epochs, candidate)
+        is_same_rank = start.share[0] == epochs.share[0] and start.loader == epochs.kind
+        if not is_same_rank or is_dealt(epochs, start):
+            return None
     if not (is_alike(epochs, start) or (is_current and _may_be_same(epochs, start, place))):
         return None
     if start.seeds != epochs.seeds and not epochs.is_indexed:
         start = replace(start, draws={})  # The new seed may be how the script gets new samples.
     is_same = epochs.compare(start, place)
-    if is_same:
-        has_grown = 0 < start.length < epochs.length and start.loader != epochs.description
-        return Match(place, "the data has grown" if has_grown else "")
-    is_likely = epochs.is_indexed or (is_current and not is_inherited)
-    if is_same is None and is_likely and start.loader == epochs.description:
-        return Match(place, "its samples cannot be compared with the recorded ones")
-    epochs.give_up()
-    return None
+    has_grown = bool(is_same) and 0 < start.length < epochs.length and start.loader != epochs.kind
+    if is_same and not has_grown:
+        return Continuation(place)
+    match = None
+    if is_same is not False and similarity is not None:
+        match = similarity.match_unverified(epochs, candidate, has_grown=has_grown)
+    if match is None:
+        epochs.give_up()
+    return match
 
 
 def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
@@ -71,53 +101,14 @@ def _may_be_same(epochs: Epochs[Any], start: EpochStart, place: Place) -> bool:
         return False  # The look would use them up.
     if start.seeds != epochs.seeds and 0 < start.length < place.num_samples + start.size:
         return False  # The epoch is over, and the script has seeded the next one.
-    if start.loader == epochs.description or start.length == epochs.length:
+    if start.loader == epochs.kind or start.length == epochs.length:
         return True
     # A script that positions its data makes it shorter.
-    return _has_same_classes(epochs, start) and 0 < start.length < epochs.length
+    return start.loader.has_classes_of(epochs.kind) and 0 < start.length < epochs.length
 
 
 def _is_divided_anew(epochs: Epochs[Any], start: EpochStart) -> bool:
     """Whether the same kind of loader serves another share, or a stream has other workers."""
-    if not (start.share and _has_same_classes(epochs, start)):
+    if not (start.share and start.loader.has_classes_of(epochs.kind)):
         return False
-    has_other_workers = start.loader.split(" and ")[1:] != epochs.description.split(" and ")[1:]
-    return start.share != epochs.share or has_other_workers
-
-
-def _has_same_classes(epochs: Epochs[Any], start: EpochStart) -> bool:
-    return re.sub(r" \d+", "", start.loader) == re.sub(r" \d+", "", epochs.description)
-
-
-def _match_share(
-    epochs: Epochs[Any], start: EpochStart, place: Place, *, is_inherited: bool
-) -> Match | None:
-    """Matches a share whose samples the record cannot know, by keeping the count of all ranks."""
-    doubt = "the data is divided among other learners, ranks or workers than before"
-    ratio = Fraction(start.share[1], epochs.share[1])
-    if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):
-        # An added rank must not repeat another's order.
-        start = replace(start, draws={}, shuffle_seed=epochs.seeds[-1])
-    if start.length == epochs.length:
-        # A rank that reads whole global batches, or files of its own, has kept its samples.
-        # Where whole batches are dealt out, rank 0 keeps only its first one.
-        is_dealt = loaders.has_own_batches(epochs.loader) or (start.size == 1 and not start.length)
-        is_same = epochs.compare(start, place)
-        if is_same and not is_dealt:
-            return Match(place, doubt)
-        epochs.give_up()
-        if is_inherited and not (is_same or (start.length and is_dealt)):
-            return None  # Nothing links this data to the parent's, and branches often change it.
-        if start.length and not isinstance(epochs.loader, DataLoader):
-            ratio = Fraction(1)  # Its length counts batches.
-    elif abs(epochs.length - start.length * ratio) > (1 + ratio) * start.batch_size:
-        return None
-    place = place._replace(num_samples=math.floor(place.num_samples * ratio))
-    epochs.compare(start, place, is_forced=True)
-    return Match(place, doubt)
-
-
-def _has_same_seeds(epochs: Epochs[Any], start: EpochStart) -> bool:
-    is_global = any(name in GLOBAL for name in start.draws)
-    has_other_global = is_global and start.global_seed != torch.initial_seed()
-    return start.seeds == epochs.seeds and not has_other_global
+    return start.share != epochs.share or start.loader.num_workers != epochs.kind.num_workers

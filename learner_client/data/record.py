@@ -3,12 +3,48 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple, Self
 
 from learner_client.core.reports import LoaderNotes
-from learner_client.data.samples import Prints
+
+Prints = list[list[int]]
+"""For each value of some samples, its checksum followed by its shape."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoaderKind:
+    """What a loader shows without being started. The batch size plays no part.
+
+    Attributes:
+        classes: the names of its class, or of those of its data set and sampler.
+        lengths: the length of each, or 0 if that is unknown.
+        num_workers: those of a stream, whose order they determine; otherwise None.
+    """
+
+    classes: list[str]
+    lengths: list[int]
+    num_workers: int | None = None
+
+    def __str__(self) -> str:
+        pairs = zip(self.classes, self.lengths, strict=True)
+        text = " with ".join(f"{name} of {length or 'any length'}" for name, length in pairs)
+        return text if self.num_workers is None else f"{text} and {self.num_workers} workers"
+
+    @classmethod
+    def from_description(cls, text: str) -> Self:
+        """Reads the description that releases 0.4.0 and 0.5.0 stored instead of these fields."""
+        parts = re.findall(r"(?:^| with )(.+?) of (?:(\d+)|any length)", text)
+        workers = re.search(r" and (\d+) workers$", text)
+        classes, lengths = [name for name, _ in parts], [int(x or 0) for _, x in parts]
+        return cls(classes, lengths, int(workers[1]) if workers else None)
+
+    def has_classes_of(self, other: LoaderKind) -> bool:
+        """Whether the two differ at most in their numbers."""
+        are_sized_alike = list(map(bool, self.lengths)) == list(map(bool, other.lengths))
+        return self.classes == other.classes and are_sized_alike
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +52,7 @@ class EpochStart:
     """How a loader began an epoch. It serves to recognize the data and to repeat the order.
 
     Attributes:
-        loader: see `loaders.describe`.
+        loader: its classes and lengths.
         seeds: the seeds of its generators, and the script's ``shuffle_seed``.
         shuffle_seed: the one in force for this epoch.
         draws: see `Draws.states`.
@@ -29,9 +65,10 @@ class EpochStart:
         length: samples per epoch, or 0 if the loader does not show that.
         batch_size: the samples per batch that the loader states, or else 1.
         global_seed: the seed of PyTorch's global generator.
+        batch: the prints of an indexed loader's first batch. Release 0.5.0 lacks them.
     """
 
-    loader: str
+    loader: LoaderKind
     seeds: list[int | None]
     shuffle_seed: int | None
     draws: dict[str, str]
@@ -44,6 +81,7 @@ class EpochStart:
     length: int = 0
     batch_size: int = 1
     global_seed: int = 0
+    batch: Prints = field(default_factory=list)
 
 
 class Place(NamedTuple):
@@ -55,7 +93,7 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class LoaderPosition:
     """A place in a loader.
 
     Attributes:
@@ -71,20 +109,25 @@ class Mark:
     state: tuple[Any, Place] | None = None
 
 
-class Tally(NamedTuple):
-    """The place of one of this library's sources, from which every step takes equally much.
+class SourceCount(NamedTuple):
+    """The samples that one rank has consumed from one of this library's sources.
 
     Attributes:
-        source: names the source and its data.
-        per_step: the samples that this rank takes per inner step.
-        num_shares: the count of its ``rank_shard``.
-        offset: its samples at a local step are this, plus that step times ``per_step``.
+        name: tells the source from others.
+        contents: a checksum that does so too, or 0 if it is unknown.
+        num_shares: the count of the rank's ``rank_shard``.
+        per_step: the samples that a step usually took; 0 if the last step took none.
     """
 
-    source: str
-    per_step: int
+    name: str
+    contents: int
     num_shares: int
-    offset: int = 0
+    num_samples: int
+    per_step: int
+
+    def after(self, num_steps: int) -> Self:
+        """Returns the count that further steps have probably reached."""
+        return self._replace(num_samples=max(self.num_samples + num_steps * self.per_step, 0))
 
 
 class Note(NamedTuple):
@@ -99,51 +142,68 @@ class Record(NamedTuple):
 
     Attributes:
         marks: the places in the script's loaders.
-        tallies: those of this library's sources.
+        sources: those of this library's sources; None if the release may have left some out.
         trainer: JSON values that a trainer's callback keeps with the position.
         run_uid: the run in which the step was taken; empty for release 0.4.0.
         shard: the data shard; None for that release.
     """
 
-    marks: list[Mark]
-    tallies: list[Tally]
+    marks: list[LoaderPosition]
+    sources: list[SourceCount] | None
     trainer: dict[str, Any]
     run_uid: str = ""
     shard: int | None = None
 
     @classmethod
-    def read(cls, note: Note) -> Self:
-        """Parses a note. Raises ValueError, TypeError or KeyError for that of a later release."""
+    def read(cls, note: Note, local_step: int = 0) -> Self:
+        """Parses the note of a local step.
+
+        Raises:
+            ValueError, TypeError, KeyError: a later release has written it.
+        """
         starts, places = map(json.loads, note)
         if isinstance(starts, list):  # Release 0.4.0 has only marks.
-            return cls(_marks_from(starts, places), [], {})
-        marks = _marks_from(starts["marks"], places["marks"])
-        tallies = [Tally(*x) for x in starts["tallies"]]
-        return cls(marks, tallies, places["trainer"], starts["run_uid"], starts["shard"])
+            return cls(_marks_from(starts, places, None), None, {})
+        marks = _marks_from(starts["marks"], places["marks"], starts.get("details"))
+        if places.get("sources") is not None:
+            sources: list[SourceCount] | None = [SourceCount(*x) for x in places["sources"]]
+        else:  # Release 0.5.0 kept each source's count at step 0.
+            sources = [
+                SourceCount(name, 0, num_shares, offset, per_step).after(local_step)
+                for name, per_step, num_shares, offset in starts["tallies"]
+            ] or None
+        return cls(marks, sources, places["trainer"], starts["run_uid"], starts["shard"])
 
 
 class NoteWriter:
     """Turns the record of each step into a note, and encodes the large part only if it changes."""
 
     def __init__(self) -> None:
-        self._starts: dict[str, object] = {}
+        self._encoded: tuple[object, ...] = ()
         self._text = ""
 
     def write(self, record: Record) -> Note:
         """Returns the note, which lacks the marks' ``state``."""
-        if not (record.marks or record.tallies or record.trainer):
+        if not (record.marks or record.sources or record.trainer):
             return Note()
-        starts: dict[str, object] = {
-            "marks": [x.start for x in record.marks],
-            "tallies": record.tallies,
-            "run_uid": record.run_uid,
-            "shard": record.shard,
-        }
-        if starts != self._starts:
-            self._starts = starts
-            self._text = json.dumps(starts, default=asdict)
-        places = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.marks]
-        return Note(self._text, json.dumps({"marks": places, "trainer": record.trainer}))
+        starts = [x.start for x in record.marks]
+        if (starts, record.run_uid, record.shard) != self._encoded:
+            self._encoded = starts, record.run_uid, record.shard
+            self._text = _encode_starts(record)
+        rows = [[*x.place, x.most_per_step, x.fewest_per_step] for x in record.marks]
+        places = {"marks": rows, "sources": record.sources, "trainer": record.trainer}
+        return Note(self._text, json.dumps(places))
+
+
+def _encode_starts(record: Record) -> str:
+    """Release 0.5.0 refuses unknown fields in a mark, so newer ones lie beside the marks."""
+    marks, details = [], []
+    for position in record.marks:
+        fields = asdict(position.start)
+        details.append({name: fields.pop(name) for name in ("loader", "batch")})
+        marks.append(fields | {"loader": str(position.start.loader)})
+    run = {"run_uid": record.run_uid, "shard": record.shard}
+    return json.dumps({"marks": marks, "details": details, "tallies": []} | run)
 
 
 def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
@@ -152,6 +212,18 @@ def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
     return LoaderNotes(local_step, starts, places) if any(x != Note() for x in notes) else None
 
 
-def _marks_from(starts: list[Any], places: list[Any]) -> list[Mark]:
-    pairs = zip(starts, places, strict=True)
-    return [Mark(EpochStart(**start), Place(*row[:3]), *row[3:]) for start, row in pairs]
+def _marks_from(
+    starts: list[Any], places: list[Any], details: list[Any] | None
+) -> list[LoaderPosition]:
+    rows = zip(starts, details or [None] * len(starts), places, strict=True)
+    return [
+        LoaderPosition(_start_from(start, more), Place(*row[:3]), *row[3:])
+        for start, more, row in rows
+    ]
+
+
+def _start_from(fields: dict[str, Any], details: dict[str, Any] | None) -> EpochStart:
+    if details is None:
+        return EpochStart(**fields | {"loader": LoaderKind.from_description(fields["loader"])})
+    newer = {"loader": LoaderKind(**details["loader"]), "batch": details["batch"]}
+    return EpochStart(**fields | newer)

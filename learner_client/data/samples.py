@@ -7,21 +7,20 @@ import itertools
 import json
 import operator
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from learner_client.data import loaders
+from learner_client.data.draws import Generators
+from learner_client.data.record import Prints
 
 NUM_PROBES: Final = 3
 """The first batch is loaded this often, to tell random augmentation from other data."""
 _NUM_SAMPLES: Final = 4
 _SLOT_BYTES: Final = 4096
-
-Prints = list[list[int]]
-"""For each value of some samples, its checksum followed by its shape."""
 
 
 def prints_of(samples: Sequence[object], recorded: Prints) -> Prints:
@@ -71,19 +70,46 @@ def judge(recorded: Prints, probes: Sequence[Prints], is_same_batch: bool | None
     return False if is_certain else is_same_batch
 
 
+def judge_lookup(recorded: Prints, batches: Sequence[object]) -> bool | None:
+    """Like `judge`, for a ``collate_fn`` that looks up the data behind the samples' numbers.
+
+    Args:
+        recorded: the prints of the first batch in the record.
+        batches: that batch at each load.
+    """
+    probes = [prints_of([x], recorded) for x in batches]
+    if are_same(recorded, probes) is not False:
+        return True
+    # Another shape may come from other padding or a shorter cut of the same data.
+    pairs = zip(recorded, prints_of(batches[:1], []), strict=False)
+    return False if all(before[1:] == now[1:] for before, now in pairs) else None
+
+
+class Seen(NamedTuple):
+    """The samples of a loader's first batches.
+
+    Attributes:
+        prints: those of each batch.
+        is_lookup: whether the samples are mere numbers, collated without a random draw.
+    """
+
+    prints: list[Prints]
+    is_lookup: bool = False
+
+
 @contextlib.contextmanager
-def watching(loader: Any, recorded: Prints) -> Iterator[Callable[[], list[Prints]]]:  # noqa: ANN401
-    """Watches an iterator that the block starts. Yields a function for its first batches' prints.
+def watching(loader: Any, recorded: Prints) -> Iterator[Callable[[], Seen]]:  # noqa: ANN401
+    """Watches an iterator that the block starts. Yields a function for what it has seen so far.
 
     No sample is read for this, since a data set may count its reads or open files at the first.
     The prints are empty unless the loader `shows_samples`, and its workers are new.
     """
     if not shows_samples(loader):
-        yield lambda: [[]] * NUM_PROBES
+        yield lambda: Seen([[]] * NUM_PROBES)
         return
     collate = _WatchedCollate(loader, recorded)
     with loaders.swapped(loader, collate_fn=collate):
-        yield collate.prints
+        yield collate.seen
 
 
 def shows_samples(loader: object) -> bool:
@@ -108,18 +134,33 @@ class _WatchedCollate:
         self._num_calls += 1
         if (worker := get_worker_info()) is not None:  # Workers take turns.
             number = number * worker.num_workers + worker.id
-        if number < NUM_PROBES:
-            samples = data if self._is_batched and isinstance(data, list) else [data]
-            text = json.dumps(prints_of(samples, self._recorded)).encode()[:_SLOT_BYTES]
-            self._slots.numpy()[number, : len(text)] = np.frombuffer(text, np.uint8)
-        return self._collate(data)
+        if number >= NUM_PROBES:
+            return self._collate(data)
+        samples = data if self._is_batched and isinstance(data, list) else [data]
+        prints = prints_of(samples, self._recorded)
+        states = Generators(None).states
+        before = states() if all(map(_is_number, samples)) else None
+        batch = self._collate(data)
+        text = json.dumps([prints, before is not None and before == states()]).encode()
+        self._slots.numpy()[number, : len(text)] = np.frombuffer(text[:_SLOT_BYTES], np.uint8)
+        return batch
 
-    def prints(self) -> list[Prints]:
-        return [_prints_in(slot.tobytes()) for slot in self._slots.numpy()]
+    def seen(self) -> Seen:
+        prints, are_lookups = zip(*(_read(x.tobytes()) for x in self._slots.numpy()), strict=True)
+        return Seen(list(prints), all(are_lookups))
 
 
-def _prints_in(slot: bytes) -> Prints:
+def _is_number(sample: object) -> bool:
+    if isinstance(sample, tuple) and len(sample) == 1:  # As from a TensorDataset.
+        [sample] = sample
+    if isinstance(sample, torch.Tensor):
+        return not (sample.dim() or sample.is_floating_point())
+    return isinstance(sample, int | np.integer)
+
+
+def _read(slot: bytes) -> tuple[Prints, bool]:
     try:
-        return list(json.loads(slot.rstrip(b"\0")))
+        prints, is_lookup = json.loads(slot.rstrip(b"\0"))
     except ValueError:  # That batch has not been loaded yet.
-        return []
+        return [], False
+    return prints, is_lookup

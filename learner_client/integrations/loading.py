@@ -5,22 +5,29 @@ Neither torchdata nor ``datasets`` is imported. Both find ``state_dict`` by name
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
+import os
+import zlib
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner
 from learner_client.data.order import SampleOrder
-from learner_client.data.record import Tally
+from learner_client.data.prefetching import check_support
+from learner_client.data.sources import SourceCounts, SourceMeter
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.private_names import log_warning
 
 if TYPE_CHECKING:
     import datasets
+
+_MAX_FILES: Final = 16
+"""So many of a stream's files identify it, because each costs a call of the file system."""
 
 
 class _Place(NamedTuple):
@@ -35,15 +42,16 @@ class FleetBatchSampler(Sampler[list[int]]):
     """A ``batch_sampler`` that yields indices from the learner's data leases or shard.
 
     Every epoch is shuffled, and no two learners or ranks get the same sample in an epoch. A shard
-    repeats forever, and resumes from a loaded state or else from the shard's position. Leased data
-    ends with the run and has no position to save, because the synchronizer leases unmerged samples
-    again.
+    repeats forever. It resumes from a loaded state, or else after the samples that the steps have
+    consumed from samplers with this length and seed. Leased data ends with the run and has no
+    position to save, because the synchronizer leases unmerged samples again.
 
     Args:
         learner: the learner or island. It must have joined before the first batch.
         length: number of samples in the whole data set.
         batch_size: samples per batch on this rank.
-        batches_per_step: batches per inner step, from which a shard resumes. Leases ignore it.
+        batches_per_step: batches per inner step. It counts for steps that cannot be observed, as
+            when another thread reads the sampler. Leases ignore it.
         seed: shuffle seed. It must be the same for all learners.
 
     Raises:
@@ -71,9 +79,14 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._learner = learner
         self._length = length
         self._batch_size = batch_size
-        self._samples_per_step = batch_size * batches_per_step
+        self._samples_per_item = batch_size
         self._seed = seed
         self._position: int | None = None
+        self._meter = SourceMeter(
+            f"FleetBatchSampler of {length} with seed {seed}",
+            batch_size * batches_per_step,
+            functools.partial(_counts_of, learner),
+        )
 
     def __iter__(self) -> Iterator[list[int]]:
         is_leased = self._learner.settings.data_mode == "leases"
@@ -93,20 +106,21 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     def _leased(self) -> Iterator[list[int]]:
         check_data_length(self._learner, self._length)
+        check_support(self._learner._script.warn)
         while batch := self._learner.data.batch(self._batch_size, shuffle_seed=self._seed):
             yield [index for _, index in batch]
 
     def _sharded(self) -> Iterator[list[int]]:
         order = functools.lru_cache(maxsize=1)(SampleOrder)
-        name = f"FleetBatchSampler of {self._length} with seed {self._seed}"
         while True:  # A new leader may assign a different shard.
-            place = _place_of(self._learner, name, self._samples_per_step)
+            place = _place_of(self._learner, self._meter)
             _check_enough(self._length, "samples", place)
             own = range(place.shard, self._length, place.num_shards)
             if self._position is None:
                 self._position = place.num_trained
             spots = [divmod(self._position + i, len(own)) for i in range(self._batch_size)]
             self._position += self._batch_size
+            self._meter.on_drawn(self._batch_size)
             self._learner.record_epochs(self._position / len(own))
             yield [own[order(len(own), epoch=epoch, seed=self._seed)[at]] for epoch, at in spots]
 
@@ -114,15 +128,17 @@ class FleetBatchSampler(Sampler[list[int]]):
 class ShardedStream(IterableDataset[Any]):
     """Streams a learner's share of the files of a ``datasets.IterableDataset``, repeatedly.
 
-    It resumes from a loaded state. Without one, it reads and drops the samples that its shard has
-    given before a restart. Loader workers each drop an equal share.
+    It resumes from a loaded state. Without one, it reads and drops the samples that the steps have
+    consumed from streams of the same files. Loader workers each drop an equal share.
 
     Args:
         source: the whole unshuffled data set, with at least one file per learner and rank.
         learner: a learner, island or trainer callback. It must have joined before the first sample.
-        samples_per_step: samples that one inner step takes from this stream.
+        samples_per_step: samples that one inner step takes from this stream. It counts for steps
+            that cannot be observed, as when workers read it without ``batches``.
         shuffle_buffer: size of the shuffle buffer, or 0 for none. A saved state omits the buffered
             samples, so the resumed epoch skips them.
+        name: identifies the data in the run's record, instead of its files' names and sizes.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` if the source is not a stream or a size is out of range. At
@@ -130,6 +146,7 @@ class ShardedStream(IterableDataset[Any]):
     """
 
     follows_local_step = True
+    _samples_per_item = 1
 
     def __init__(
         self,
@@ -138,6 +155,7 @@ class ShardedStream(IterableDataset[Any]):
         *,
         samples_per_step: int,
         shuffle_buffer: int = 0,
+        name: str = "",
     ) -> None:
         if not isinstance(getattr(source, "num_shards", None), int):
             raise UsageError(
@@ -153,21 +171,29 @@ class ShardedStream(IterableDataset[Any]):
             )
         self._source = source
         self._reader: Learner | Island | LearnerCallback | _Place = learner
-        self._samples_per_step = samples_per_step
         self._shuffle_buffer = shuffle_buffer
         self._pass: datasets.IterableDataset | None = None
         self._loaded: dict[str, Any] = {}
-        with contextlib.suppress(UsageError):  # The learner may not have joined yet.
-            self._place()  # A forked worker cannot add this stream to the record.
+        self._meter = SourceMeter(
+            f"ShardedStream {name}" if name else f"ShardedStream of {source.num_shards} files",
+            samples_per_step,
+            functools.partial(_counts_of, learner),
+            contents=0 if name else _contents_of(source),
+            is_shared=True,
+        )
 
     def __iter__(self) -> Iterator[Any]:
         place, worker = self._place(), get_worker_info()
         _check_enough(self._source.num_shards, "files", place)
         loaded, self._loaded = self._loaded, {}
-        num_trained = 0 if loaded else place.num_trained
+        num_trained, newest = place.num_trained, self._meter.restart()
         if worker is not None:  # Workers beyond the number of files get no data.
-            num_trained //= min(worker.num_workers, self._files(place).num_shards)
-        yield from itertools.islice(self._passes(place, loaded), num_trained, None)
+            num_readers = min(worker.num_workers, self._files(place).num_shards)
+            num_trained = max(num_trained, newest) // num_readers
+        samples = self._passes(place, loaded)
+        for sample in itertools.islice(samples, 0 if loaded else num_trained, None):
+            self._meter.on_drawn(1)
+            yield sample
 
     def __getstate__(self) -> dict[str, Any]:
         """Replaces the learner with its position, because threads cannot go to a spawned worker."""
@@ -184,8 +210,7 @@ class ShardedStream(IterableDataset[Any]):
     def _place(self) -> _Place:
         if isinstance(self._reader, _Place):
             return self._reader
-        name = f"ShardedStream of {self._source.num_shards} files"
-        return _place_of(self._reader, name, self._samples_per_step)
+        return _place_of(self._reader, self._meter)
 
     def _files(self, place: _Place) -> datasets.IterableDataset:
         # Strided, so that islands of different sizes do not overlap.
@@ -218,7 +243,43 @@ def check_data_length(learner: Learner | Island, length: int) -> None:
         )
 
 
-def _place_of(reader: Learner | Island | LearnerCallback, source: str, per_step: int) -> _Place:
+def _contents_of(source: datasets.IterableDataset) -> int:
+    """Returns a checksum of a stream's files that survives their move, or 0 if it shows none."""
+    examples: Any = getattr(source, "_ex_iterable", None)
+    if examples is None:
+        log_warning(
+            Reason.FEATURE_DISABLED,
+            "this version of datasets lacks IterableDataset._ex_iterable, so streams with equally "
+            "many files share one position; give each ShardedStream a name",
+        )
+    while hasattr(examples, "ex_iterable"):  # Each map or filter wraps the one before it.
+        examples = examples.ex_iterable
+    arguments = getattr(examples, "kwargs", {})
+    lists = [arguments["base_files"]] if "base_files" in arguments else arguments.values()
+    shards = [shard for each in lists if isinstance(each, list) for shard in each[:_MAX_FILES]]
+    return zlib.crc32("".join(map(_describe_shard, shards)).encode(errors="replace"))
+
+
+def _describe_shard(shard: Any) -> str:  # noqa: ANN401 - a builder may have any kind
+    if isinstance(shard, str | os.PathLike):
+        path = Path(os.fspath(shard).partition("?")[0])  # The query may hold a passing signature.
+        return f"{path.name} {path.stat().st_size if os.path.isfile(path) else ''}\n"
+    if hasattr(shard, "to_iterable_dataset"):  # A part of a data set that is already loaded.
+        return repr(shard.data.slice(0, 1).to_pylist())
+    return ""
+
+
+def _counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
+    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
+    return learner._position.sources, _share_of(reader)[1]
+
+
+def _place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> _Place:
+    counts, num_shares = _counts_of(reader)
+    return _Place(_share_of(reader)[0], num_shares, counts.samples_before(meter, num_shares))
+
+
+def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
     learner = reader.learner if isinstance(reader, LearnerCallback) else reader
     if learner.settings.data_mode == "leases":
         raise UsageError(
@@ -227,9 +288,7 @@ def _place_of(reader: Learner | Island | LearnerCallback, source: str, per_step:
         )
     is_split_later = isinstance(reader, LearnerCallback) and reader.splits_batches
     whole = learner.shard, learner.settings.num_learners
-    index, count = whole if is_split_later else learner.rank_shard
-    tally = Tally(source, per_step, count)
-    return _Place(index, count, learner._position.samples_before(tally, learner.local_step))
+    return whole if is_split_later else learner.rank_shard
 
 
 def _check_enough(number: int, what: str, place: _Place) -> None:

@@ -17,7 +17,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from wandb.proto.wandb_internal_pb2 import Record
 
 from examples.common import SAMPLES, ByteModel, train_step
-from learner_client import DilocoError, Learner, UsageError
+from learner_client import DilocoError, Learner, RunSettings, UsageError
 from learner_client.integrations.dcp import load_checkpoint, save_checkpoint
 from learner_client.integrations.loading import FleetBatchSampler, ShardedStream
 from learner_client.integrations.trackers import Trackers
@@ -81,7 +81,7 @@ def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tm
                 save_checkpoint(folder, *tied(), loader=before)
                 load_checkpoint(folder, *tied(), loader=after)
                 assert taken + numbers(after, 20 - at) == orders[make]
-        for _ in range(7):
+        for _ in islice(zip(sampled(a), streamed(a), strict=True), 7):
             a.step(num_tokens=2)
         for make, order in orders.items():
             assert numbers(make(a), 13) == order[14:]
@@ -89,6 +89,32 @@ def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tm
         assert numbers(in_a_worker, 13) == orders[streamed][14:]
         with pytest.raises(UsageError, match="1 files for 2 shards"):
             next(iter(ShardedStream(lines.shard(4, 0), a, samples_per_step=2)))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.parametrize("accumulated", [1, 2])
+def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_workers, accumulated):
+    """Only ``batches`` can see that a step takes more from the workers than the script declares."""
+    (path := tmp_path / "other.txt").write_text("\n".join(map(str, range(100, 120))))
+    other = datasets.IterableDataset.from_text(str(path), cache_dir=str(tmp_path))
+    first, seen = lines.shard(4, 0), [[], []]
+    for _ in range(2):
+        model, optimizer = tied()
+        options = {"mode": "local", "settings": RunSettings(num_learners=1)}
+        with Learner(
+            model, optimizer, tokens_per_step=1, checkpoints=tmp_path / "saved", **options
+        ) as learner:
+            streams = [ShardedStream(x, learner, samples_per_step=1) for x in (first, other)]
+            for stream, taken in zip(streams, seen, strict=True):
+                next(iter(stream))
+                loader = torch.utils.data.DataLoader(stream, num_workers=num_workers)
+                batches = learner.batches(loader) if accumulated > 1 else iter(loader)
+                for _ in range(3):
+                    taken += numbers(batches, accumulated)
+                    train_step(model, optimizer, SAMPLES[:1])
+    steps = range(6 * accumulated)
+    assert seen == [[x % 5 for x in steps], [100 + x for x in steps]]
 
 
 def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):

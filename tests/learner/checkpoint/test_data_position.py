@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
-from itertools import islice
+from itertools import islice, pairwise
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -17,23 +19,35 @@ from torch.utils.data import (
     Subset,
 )
 
-from learner_client import UsageError
-from learner_client.data.position import Arrival, DataPosition
+from learner_client import UsageError, private_names
+from learner_client.automatic import guesses_among
+from learner_client.data.position import DataPosition, JoinResult
+from learner_client.data.record import EpochStart, Note
+from learner_client.data.sources import SourceMeter
 from learner_client.integrations.loading import FleetBatchSampler
+from tests.support.learner.bare_script import bare_script
 from tests.support.learner.learner_kit import alone, descend, make_model
 from tests.support.messages import mentions
+
+GUESSES = "similar_data", "data_by_steps", "double_skip"
 
 
 class Process:
     """Calls a `DataPosition` as a learner does. It starts from the checkpoint of an earlier one."""
 
-    def __init__(self, earlier=None, **arrival):
-        self.position, self.local_step, self.warnings = DataPosition(), 0, []
+    def __init__(self, earlier=None, guesses=GUESSES, **arrival):
+        self.local_step, self.warnings = 0, []
+        script = bare_script()
+        script.session.warn = lambda _, message: self.warnings.append(message)
+        self.position = script.position = DataPosition(script.warn)
+        self.guesses = [create(script) for create in guesses_among(guesses)]
+        for guess in self.guesses:
+            guess.on_join()
         if earlier is not None:
             self.local_step = earlier.local_step
             self.position.load_state_dict(earlier.position.state_dict())
         self.local_step = arrival.setdefault("local_step", self.local_step)
-        self.position.join(Arrival(**arrival))
+        self.position.join(JoinResult(**arrival))
 
     def batches(self, loader, start=None):
         def read(reader):
@@ -51,7 +65,9 @@ class Process:
         for batch in islice(batches, num_steps):
             taken.append(batch)
             self.local_step += 1
-            self.warnings += self.position.on_step(self.local_step)
+            for guess in self.guesses:
+                guess.before_step()
+            self.position.on_step(self.local_step)
         return taken
 
 
@@ -350,9 +366,140 @@ def test_a_flip_that_the_probes_miss_is_not_taken_for_other_data():
 )
 def test_data_that_is_not_known_to_be_other_continues_by_count_and_warns(before, after, why):
     again = Process(before and trained(before), local_step=5)
+    if before is None:
+        again.position.load_note(5, Note("of a later release"))
     assert again.train(again.batches(after), 1) == [after[5]]
     [warning] = again.warnings
-    assert mentions(warning, "by count", why)
+    assert mentions(warning, "by count", why, "-similar_data" if before else "-data_by_steps")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "share"),
+    [
+        (range(100), range(150), (0, 1)),
+        ([{x} for x in range(100)], [{x} for x in range(100)], (0, 1)),
+        (range(100), range(0, 100, 2), (0, 2)),
+    ],
+    ids=["grown", "not comparable", "resized"],
+)
+def test_without_guesses_unverified_data_begins_anew_and_names_the_remedies(before, after, share):
+    again = Process(trained(before), guesses=(), share=share)
+    assert again.train(again.batches(after), 2) == list(after[:2])
+    [warning] = again.warnings
+    assert mentions(warning, "first batch", "start=learner.local_step", "+similar_data")
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: DataLoader(range(100), 4, shuffle=True),
+        lambda: DataLoader(range(100), 4, sampler=DistributedSampler(range(100), 1, 0)),
+        lambda: DataLoader(Stream(), 4),
+    ],
+)
+def test_without_guesses_the_same_samples_continue_without_a_warning(make, caplog):
+    first = Process(guesses=())
+    seen = samples_of(first, make(), 30)[100:]
+    seen += samples_of(again := Process(first, guesses=()), make(), 20)
+    assert (sorted(seen), again.warnings) == (list(range(100)), [])
+    assert not [x for x in caplog.records if x.levelname == "WARNING"]
+
+
+def test_without_double_skip_a_long_first_step_keeps_its_batches():
+    again = Process(trained(range(100), num_steps=40), guesses=())
+    assert again.train(islice(again.batches(range(100)), 40, None), 1) == [80]
+    assert mentions(again.warnings[0], "skips data by itself")
+
+
+def test_without_the_service_only_start_positions_a_loader():
+    first = trained(range(100), num_steps=30)
+    again = Process(first, resumes=False)
+    assert again.train(again.batches(range(100)), 1) == [0]
+    assert mentions(again.warnings[0], "repeats data", "data_position")
+    assert next(Process(first, resumes=False).batches(range(100), 7)) == 7
+
+
+def test_a_run_without_positions_leaves_the_data_to_the_script():
+    again = Process(local_step=5)
+    assert again.train(again.batches(range(5, 100)), 1) == [5]
+    assert mentions(again.warnings[0], "no record", "start=0")
+
+
+class SkipsOnce:
+    def __init__(self, num_skipped, order=range):
+        self.left, self.order = [num_skipped], order
+
+    def __iter__(self):
+        return iter(self.order(100)[self.left.pop() if self.left else 0 :])
+
+
+class StreamSkipsOnce(SkipsOnce, IterableDataset):
+    pass
+
+
+def test_looking_at_a_sampler_does_not_use_up_a_position_that_lies_elsewhere():
+    class Sampler:
+        def __iter__(self):
+            return iter(range(offsets.pop() if offsets else 0, 100))
+
+    offsets = []
+    again = Process(trained(DataLoader(range(100), 4, sampler=Sampler())))
+    offsets.append(12)
+    assert samples_of(again, DataLoader(range(100), 4, sampler=Sampler()), 23) == [
+        *range(12, 100),
+        *range(4),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("make", "num_steps"),
+    [
+        (lambda n: DataLoader(range(100), 4, sampler=SkipsOnce(n, torch.randperm)), 5),
+        (lambda n: DataLoader(StreamSkipsOnce(n), 4), 30),
+    ],
+    ids=["shuffled sampler", "stream in a later epoch"],
+)
+def test_looking_at_a_loader_does_not_use_up_its_own_position(make, num_steps):
+    again = Process(trained(make(0), num_steps=num_steps))
+    torch.manual_seed(3)
+    seen = samples_of(again, make(12), 3)
+    torch.manual_seed(3)
+    assert seen == torch.cat([*islice(make(12), 3)]).tolist()
+
+
+@pytest.mark.parametrize(
+    ("look_up", "expected"),
+    [
+        (lambda numbers: ROWS[numbers, :8] + 1000, 1000),
+        (lambda numbers: ROWS[numbers, :16], 20),
+        (lambda numbers: ROWS[numbers, :8].flip(1) if random.random() < 2 else None, 27),
+    ],
+    ids=["another file", "longer rows", "random augmentation"],
+)
+def test_row_numbers_are_judged_by_the_rows_that_the_collation_looks_up(look_up, expected):
+    again = Process(trained(DataLoader(range(100), 4, collate_fn=lambda x: ROWS[x, :8])))
+    assert next(again.batches(DataLoader(range(100), 4, collate_fn=look_up)))[0, 0] == expected
+
+
+def test_a_record_keeps_the_form_that_0_5_0_reads():
+    starts, places = map(json.loads, trained(DataLoader(Stream(), 4)).position.note)
+    [mark] = starts["marks"]
+    assert mark.keys() == set(EpochStart.__slots__) - {"batch"}
+    assert (starts["tallies"], places["marks"]) == ([], [[0, 20, 5, 1, 1]])
+    del starts["details"], places["sources"]
+    again = Process(local_step=5)
+    again.position.load_note(5, Note(json.dumps(starts), json.dumps(places)))
+    assert samples_of(again, DataLoader(Stream(), 4), 1) == [20, 21, 22, 23]
+
+
+def test_a_loader_continues_by_loading_if_pytorch_lacks_a_private_name(monkeypatch):
+    def resolve(path):
+        raise AttributeError(path)
+
+    monkeypatch.setattr(private_names, "pkgutil", SimpleNamespace(resolve_name=resolve))
+    again = Process(trained(DataLoader(range(100), 4)))
+    assert samples_of(again, DataLoader(range(100), 4), 1) == [20, 21, 22, 23]
+    assert mentions(again.warnings[0], "lacks", "loading and dropping")
 
 
 @pytest.mark.parametrize(
@@ -452,3 +599,54 @@ def test_the_fleet_sampler_continues_with_another_batch_size(tmp_path):
                 seen += batch
                 step()
     assert sorted(seen) == list(range(index, 60 * count, count))
+
+
+def read_ahead(batches):
+    """Like a trainer, which fetches one batch more than it has trained."""
+    for batch, _ in pairwise(batches):
+        yield batch
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda learner, x: learner.batches(DataLoader(range(999), batch_sampler=x)),
+        lambda _, x: read_ahead(x),
+        lambda _, x: iter(DataLoader(range(999), batch_sampler=x, num_workers=1)),
+    ],
+    ids=["batches", "trainer", "workers"],
+)
+def test_stages_and_accumulation_continue_at_the_consumed_samples(tmp_path, caplog, read):
+    seen = []
+    for stages in ([(4, 3), (2, 1)], [(2, 3)], [(1, 2), (8, 1)]):
+        with started(tmp_path) as (learner, step):
+            for batch_size, accumulated in stages:
+                batches = read(learner, FleetBatchSampler(learner, 999, batch_size))
+                for _ in range(3):
+                    seen += [int(x) for batch in islice(batches, accumulated) for x in batch]
+                    step()
+    assert "DATA_NOT_RESUMED" not in caplog.text
+    with started(tmp_path / "whole") as (learner, _):
+        assert seen == next(iter(FleetBatchSampler(learner, 999, 90)))
+
+
+def test_each_source_begins_at_0_and_keeps_its_own_count(tmp_path):
+    seen = {0: [], 1: []}
+    for seeds in ([0, 1], [1, 0]):
+        with started(tmp_path) as (learner, step):
+            for seed in seeds:
+                for batch in islice(FleetBatchSampler(learner, 999, 4, seed=seed), 3):
+                    seen[seed] += batch
+                    step()
+    with started(tmp_path / "whole") as (learner, _):
+        assert seen == {x: next(iter(FleetBatchSampler(learner, 999, 24, seed=x))) for x in seen}
+
+
+@pytest.mark.parametrize(("tallies", "expected"), [([[4, 1, 100], [2, 1, 0]], 136), ([], 36)])
+def test_a_source_continues_where_an_earlier_release_would(tallies, expected):
+    name, again = "FleetBatchSampler of 999 with seed 0", Process(local_step=9)
+    starts = {"marks": [], "tallies": [[name, *x] for x in tallies], "run_uid": "", "shard": 0}
+    again.position.load_note(7, Note(json.dumps(starts), '{"marks": [], "trainer": {}}'))
+    sources = again.position.sources
+    assert sources.samples_before(SourceMeter(name, 4, lambda: (sources, 1)), 1) == expected

@@ -1,0 +1,41 @@
+"""Skips a loader's batches by the local step, if no record says where those steps ended."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from decoupled_diloco.errors import Reason
+from learner_client.data.reader import Reader
+from learner_client.data.recognition import Continuation
+from learner_client.services.script import Guess
+
+
+class DataBySteps(Guess):
+    """Takes each earlier step to have read one batch of a loader, or a trainer's accumulation.
+
+    A script's own loader is skipped only if its record is known to be lost. A run without any may
+    come from release 0.4.0, whose scripts then had to position their data by themselves.
+    """
+
+    name = "data_by_steps"
+
+    def on_join(self) -> None:
+        """Lets the data position hand over the loaders for which it has no record."""
+        self.script.position.without_record = self._skip
+
+    def _skip(self, reader: Reader[Any]) -> None:
+        position = self.script.position
+        joined = position.joined
+        # Without checkpoints, or in a branch, the steps may well have had other data.
+        is_lost = position.is_record_lost and joined.has_checkpoints and not joined.is_branch
+        if not (reader.batches_per_step or (is_lost and reader.is_restartable)):
+            return
+        position.skip(reader, joined.local_step * (reader.batches_per_step or 1))
+        reader.match = Continuation(reader.epochs.place, "no record of its position is left")
+        self.warn(
+            Reason.DATA_NOT_RESUMED,
+            f"{reader.epochs.kind} continues by count, after {reader.num_skipped} batches for "
+            f"{joined.local_step} inner steps, because {reader.match.doubt}. If those steps read "
+            "other data or another order, this epoch leaves out some samples"
+            + reader.advice(". For new data or another place, pass start to batches()"),
+        )

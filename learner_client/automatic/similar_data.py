@@ -1,0 +1,82 @@
+"""Continues a loader by the recorded count, although its samples cannot be verified."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from fractions import Fraction
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from decoupled_diloco.errors import Reason
+from learner_client.data.draws import GLOBAL
+from learner_client.data.epochs import Epochs
+from learner_client.data.reader import Reader
+from learner_client.data.recognition import Candidate, Continuation, is_dealt
+from learner_client.data.record import EpochStart
+from learner_client.services.script import Guess
+
+
+class SimilarData(Guess):
+    """Takes a loader that has grown, is divided anew or cannot be compared for the recorded one."""
+
+    name = "similar_data"
+
+    def on_join(self) -> None:
+        """Lets the data position ask about the loaders that it cannot verify."""
+        self.script.position.similarity = self
+
+    def match_unverified(
+        self, epochs: Epochs[Any], candidate: Candidate, *, has_grown: bool
+    ) -> Continuation | None:
+        """Matches a loader whose first samples do not contradict the record."""
+        if has_grown:
+            return Continuation(candidate.place, "the data has grown")
+        is_likely = epochs.is_indexed or (candidate.is_current and not candidate.is_inherited)
+        if is_likely and candidate.start.loader == epochs.kind:
+            doubt = "its samples cannot be compared with the recorded ones"
+            return Continuation(candidate.place, doubt)
+        return None
+
+    def match_share(self, epochs: Epochs[Any], candidate: Candidate) -> Continuation | None:
+        """Matches a share whose samples the record cannot know, by the count of all ranks."""
+        start, place = candidate.start, candidate.place
+        doubt = "the data is divided among other learners, ranks or workers than before"
+        ratio = Fraction(start.share[1], epochs.share[1])
+        if start.share[0] != epochs.share[0] and not _has_same_seeds(epochs, start):
+            # An added rank must not repeat another's order.
+            start = replace(start, draws={}, shuffle_seed=epochs.seeds[-1])
+        if start.length == epochs.length:
+            # A rank that reads whole global batches, or files of its own, has kept its samples.
+            is_same = epochs.compare(start, place)
+            if is_same and not is_dealt(epochs, start):
+                return Continuation(place, doubt)
+            epochs.give_up()
+            is_linked = is_same or (start.length and is_dealt(epochs, start))
+            if candidate.is_inherited and not is_linked:
+                return None  # Branches often change their data.
+            if start.length and not isinstance(epochs.loader, DataLoader):
+                ratio = Fraction(1)  # Its length counts batches.
+        elif abs(epochs.length - start.length * ratio) > (1 + ratio) * start.batch_size:
+            return None
+        place = place._replace(num_samples=math.floor(place.num_samples * ratio))
+        epochs.compare(start, place, is_forced=True)
+        return Continuation(place, doubt)
+
+    def on_resumed(self, reader: Reader[Any], match: Continuation) -> None:
+        """Warns that a loader has continued at one of this guess's matches."""
+        self.warn(
+            Reason.DATA_NOT_RESUMED,
+            f"{reader.epochs.kind} continues by count, at sample {match.place.num_samples} of "
+            f"epoch {match.place.epoch}, because {match.doubt}. If the order has changed, this "
+            "epoch repeats some samples and leaves out others"
+            + reader.advice(". For new data or another place, pass start to batches()"),
+        )
+
+
+def _has_same_seeds(epochs: Epochs[Any], start: EpochStart) -> bool:
+    is_global = any(name in GLOBAL for name in start.draws)
+    has_other_global = is_global and start.global_seed != torch.initial_seed()
+    return start.seeds == epochs.seeds and not has_other_global

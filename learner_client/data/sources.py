@@ -1,0 +1,257 @@
+"""Counts the samples that the training has consumed from each of this library's own sources.
+
+A ``FleetBatchSampler`` or ``ShardedStream`` begins at the count of its source, so a new object
+continues where the last one was, in this process or after a restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, Final, Self
+
+import torch
+from torch.utils.data import get_worker_info
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.record import SourceCount
+from learner_client.private_names import Warn
+
+_MAX_SOURCES: Final = 32
+_MAX_AHEAD_STEPS: Final = 2048
+"""No loader prefetches the samples of this many steps."""
+_NUM_SLOTS: Final = 64
+_ITERATION: Final = _NUM_SLOTS
+_IS_IN_WORKERS: Final = _NUM_SLOTS + 1
+_COUNT: Final = _NUM_SLOTS + 2
+
+# A stream may be made before its callback has a learner, and then be read only by workers.
+_METERS: Final[weakref.WeakSet[SourceMeter]] = weakref.WeakSet()
+_METERS_LOCK: Final = threading.Lock()
+
+
+class SourceMeter:
+    """Measures how much each inner step consumes from one sampler or stream object.
+
+    Loaders and trainers read ahead, so not every drawn sample is consumed. That lead builds up in
+    the first step and then stays, so later steps consume what they draw. Workers and other threads
+    draw at their own pace, and only bound the declared amount. ``batches`` knows what it gave.
+
+    Args:
+        name: see `SourceCount`.
+        per_step: the samples per inner step that the script has declared.
+        locate: returns the learner's counts and the number of shares. It raises ``UsageError``
+            before the join.
+        contents: see `SourceCount`.
+        is_shared: whether a loader's workers may draw the samples.
+
+    Attributes:
+        num_ahead: samples that ``batches`` has given, but that this step does not train on.
+        usual: the smaller amount of the last two steps.
+        is_unobserved: whether the last step's amount was the declared one.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        per_step: int,
+        locate: Callable[[], tuple[SourceCounts, int]],
+        *,
+        contents: int = 0,
+        is_shared: bool = False,
+    ) -> None:
+        self.name, self.contents, self.per_step = name, contents, per_step
+        self.locate = locate
+        self.num_ahead = self.usual = 0
+        self.is_unobserved = False
+        self._slots = torch.zeros(_COUNT + 1, dtype=torch.int64, device="cpu")
+        """The draws of each worker, followed by the three values that the constants name."""
+        if is_shared:
+            self._slots.share_memory_()  # type: ignore[no-untyped-call]
+        self._drawing_thread: int | None = None
+        self._giving_thread: int | None = None
+        self._num_given = self._num_drawn_here = self._iteration = 0
+        self._begin_iteration()
+        with _METERS_LOCK:
+            _METERS.add(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leaves out the learner, whose threads cannot go to a spawned worker."""
+        return vars(self) | {"locate": None}
+
+    def __deepcopy__(self, _memo: object) -> Self:
+        """The copy of a stream still reads the same source."""
+        return self
+
+    def _begin_iteration(self) -> None:
+        self._num_drawn = self._num_counted = self._num_unsure = self._last = 0
+
+    def restart(self) -> int:
+        """Forgets the draws of a stream that begins again. Returns the count of the last step.
+
+        Persistent workers need that count, because their copy of the learner is an old one.
+        """
+        slots, slot = self._slots.numpy(), _slot()
+        slots[slot] = self._num_drawn_here = 0
+        slots[_ITERATION] += not slot
+        slots[_IS_IN_WORKERS] = get_worker_info() is not None
+        return int(slots[_COUNT])
+
+    def on_drawn(self, num_samples: int) -> None:
+        """Takes samples that have left the source, in any thread or worker."""
+        self._slots.numpy()[_slot()] += num_samples
+        self._num_drawn_here += num_samples
+        self._drawing_thread = threading.get_ident()
+
+    def on_given(self, num_samples: int) -> None:
+        """Takes samples that ``batches`` has given to the script."""
+        self._num_given += num_samples
+        self._giving_thread = threading.get_ident()
+
+    def end_step(self) -> int:
+        """Returns the samples that the step has consumed. Call it on the training thread."""
+        slots = self._slots.numpy()
+        if self._iteration != slots[_ITERATION]:
+            self._iteration = int(slots[_ITERATION])
+            self._begin_iteration()
+            self._giving_thread = self._giving_thread if self._num_given else None
+        self._num_drawn = int(slots[:_NUM_SLOTS].sum())
+        num_drawn, self._num_drawn_here = self._num_drawn_here, 0
+        num_given = max(self._num_given - self.num_ahead, 0)
+        self._num_given -= num_given
+        is_first, num_late = not self._num_counted, 0
+        drawing_thread = None if slots[_IS_IN_WORKERS] else self._drawing_thread
+        self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
+        if self.is_unobserved:
+            amount = max(min(self.per_step, self.num_uncounted), 0)
+        elif is_first or not num_drawn:
+            amount = num_given or min(num_drawn, self.per_step)
+            self._num_unsure += 0 if num_given else num_drawn - amount
+        else:  # The second step shows how many of the first one's draws were no lead.
+            amount = num_drawn
+            num_late = min(self._num_unsure, max(amount - self.per_step, 0))
+            self._num_unsure = 0
+        self.usual = amount if is_first else min(amount, self._last)
+        self._last = amount
+        self._num_counted += amount + num_late
+        return amount + num_late
+
+    @property
+    def num_uncounted(self) -> int:
+        """The samples that were drawn up to the last step, but do not count as consumed."""
+        return self._num_drawn - self._num_counted
+
+    def publish(self, num_samples: int) -> None:
+        """Shows the source's count to the workers."""
+        self._slots.numpy()[_COUNT] = num_samples
+
+
+class SourceCounts:
+    """One rank's counts of all sources.
+
+    Args:
+        warn: raises a warning in the run.
+
+    Attributes:
+        counts: as of the last inner step, with the most recently read source last.
+    """
+
+    def __init__(self, warn: Warn) -> None:
+        self.counts: list[SourceCount] = []
+        self._warn = warn
+        self._unrecorded_steps = 0
+        self._is_first_step = True
+        self._opened: set[SourceMeter] = set()
+        """Keeps the meters of short-lived loaders until the end of the step."""
+        self._outrun: set[str] = set()
+
+    def load(self, counts: list[SourceCount], *, unrecorded_steps: int) -> None:
+        """Takes the counts at the join.
+
+        Args:
+            counts: those of the record.
+            unrecorded_steps: earlier steps of which no counts exist, as after release 0.4.0. Each
+                is taken to have consumed the declared amount from the script's present sources.
+        """
+        self.counts, self._unrecorded_steps = counts, unrecorded_steps
+
+    def samples_before(self, meter: SourceMeter, num_shares: int) -> int:
+        """Returns the samples of this rank's share of a source that the steps so far consumed."""
+        self._opened.add(meter)
+        if (old := self.recorded(meter)) is None:
+            return self._unrecorded_steps * meter.per_step
+        return old.num_samples * old.num_shares // num_shares
+
+    def recorded(self, meter: SourceMeter) -> SourceCount | None:
+        """Returns the count of a meter's source. Release 0.5.0 kept one for each batch size."""
+        same = [x for x in reversed(self.counts) if _is_of(x, meter)]
+        return min(same, key=lambda x: x.per_step != meter.per_step, default=None)
+
+    def on_step(self) -> None:
+        """Adds the samples that an inner step has consumed."""
+        steps = [(x.end_step(), x, num_shares) for x, num_shares in self._own_meters()]
+        earlier = [x for x in self.counts if x.per_step] if self._is_first_step else []
+        left = [x.name for x in earlier if not any(n and _is_of(x, m) for n, m, _ in steps)]
+        new: list[SourceCount] = []
+        # Several objects of one source all begin at its count, so only the furthest one adds to it.
+        for amount, meter, num_shares in sorted(steps, key=lambda x: -x[0]):
+            if (amount or self._unrecorded_steps) and not any(_is_of(x, meter) for x in new):
+                self._check(meter, num_shares, left)
+                count = self.samples_before(meter, num_shares) + amount
+                new.append(SourceCount(meter.name, meter.contents, num_shares, count, meter.usual))
+                self.counts = [x for x in self.counts if not _is_of(x, meter)]
+        self.counts = [*(x._replace(per_step=0) for x in self.counts), *new][-_MAX_SOURCES:]
+        self._unrecorded_steps, self._is_first_step = 0, False
+        for _, meter, num_shares in steps:
+            meter.publish(self.samples_before(meter, num_shares))
+        self._opened.clear()
+
+    def _own_meters(self) -> list[tuple[SourceMeter, int]]:
+        with _METERS_LOCK:
+            meters = list(_METERS)
+        own = []
+        for meter in meters:
+            with contextlib.suppress(UsageError):
+                counts, num_shares = meter.locate()
+                if counts is self:
+                    own.append((meter, num_shares))
+        return own
+
+    def _check(self, meter: SourceMeter, num_shares: int, left: list[str]) -> None:
+        """Warns if a source may repeat samples. ``left`` names those that a restart has dropped."""
+        old = self.recorded(meter)
+        if old is None and left:
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"{meter.name} begins at its first sample, because the earlier process read other "
+                f"data: {', '.join(left)}. To continue that, keep a sampler's length and seed, and "
+                "a stream's files or name",
+            )
+        if old is not None and old.num_shares != num_shares:
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"{meter.name} is divided into {num_shares} shares instead of {old.num_shares}. "
+                "It continues at its count of samples in another order, so this epoch repeats "
+                "some; data_mode = leases avoids that",
+            )
+        is_outrun = meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
+        if is_outrun and meter.name not in self._outrun:
+            self._outrun.add(meter.name)
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"the steps read far more than the declared {meter.per_step} samples each from "
+                f"{meter.name}, so a restart would repeat data; correct samples_per_step or "
+                "batches_per_step, or read the loader through batches()",
+            )
+
+
+def _is_of(count: SourceCount, meter: SourceMeter) -> bool:
+    are_known = count.contents and meter.contents
+    return count.name == meter.name and (count.contents == meter.contents or not are_known)
+
+
+def _slot() -> int:
+    worker = get_worker_info()
+    return 0 if worker is None else worker.id % _NUM_SLOTS
