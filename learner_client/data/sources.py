@@ -7,6 +7,7 @@ continues where the last one was, in this process or after a restart.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -24,7 +25,7 @@ _MAX_AHEAD_STEPS: Final = 2048
 """No loader prefetches the samples of this many steps."""
 _NUM_SLOTS: Final = 64
 _ITERATION: Final = _NUM_SLOTS
-_IS_IN_WORKERS: Final = _NUM_SLOTS + 1
+_WORKER_PID: Final = _NUM_SLOTS + 1
 _COUNT: Final = _NUM_SLOTS + 2
 
 # A stream may be made before its callback has a learner, and then be read only by workers.
@@ -96,7 +97,7 @@ class SourceMeter:
         slots, slot = self._slots.numpy(), _slot()
         slots[slot] = self._num_drawn_here = 0
         slots[_ITERATION] += not slot
-        slots[_IS_IN_WORKERS] = get_worker_info() is not None
+        slots[_WORKER_PID] = 0 if get_worker_info() is None else os.getpid()
         return int(slots[_COUNT])
 
     def on_drawn(self, num_samples: int) -> None:
@@ -117,15 +118,16 @@ class SourceMeter:
             self._iteration = int(slots[_ITERATION])
             self._begin_iteration()
             self._giving_thread = self._giving_thread if self._num_given else None
-        self._num_drawn = int(slots[:_NUM_SLOTS].sum())
+        before, self._num_drawn = self._num_drawn, int(slots[:_NUM_SLOTS].sum())
         num_drawn, self._num_drawn_here = self._num_drawn_here, 0
         num_given = max(self._num_given - self.num_ahead, 0)
         self._num_given -= num_given
         is_first, num_late = not self._num_counted, 0
-        drawing_thread = None if slots[_IS_IN_WORKERS] else self._drawing_thread
+        drawing_thread = None if slots[_WORKER_PID] else self._drawing_thread
         self.is_unobserved = threading.get_ident() not in (drawing_thread, self._giving_thread)
         if self.is_unobserved:
-            amount = max(min(self.per_step, self.num_uncounted), 0)
+            is_left = self._num_drawn == before and _has_ended(int(slots[_WORKER_PID]))
+            amount = 0 if is_left else max(min(self.per_step, self.num_uncounted), 0)
         elif is_first or not num_drawn:
             amount = num_given or min(num_drawn, self.per_step)
             self._num_unsure += 0 if num_given else num_drawn - amount
@@ -255,3 +257,14 @@ def _is_of(count: SourceCount, meter: SourceMeter) -> bool:
 def _slot() -> int:
     worker = get_worker_info()
     return 0 if worker is None else worker.id % _NUM_SLOTS
+
+
+def _has_ended(worker_pid: int) -> bool:
+    """Whether there was a worker, and its loader has ended it and dropped what it had fetched."""
+    if not worker_pid:
+        return False
+    try:
+        os.kill(worker_pid, 0)
+    except OSError:
+        return True
+    return False

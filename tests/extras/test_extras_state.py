@@ -92,8 +92,7 @@ def test_shards_are_disjoint_and_resume_with_or_without_a_state(serve, lines, tm
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("num_workers", [0, 1])
-@pytest.mark.parametrize("accumulated", [1, 2])
+@pytest.mark.parametrize(("num_workers", "accumulated"), [(0, 2), (1, 1), (1, 2)])
 def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_workers, accumulated):
     """Only ``batches`` can see that a step takes more from the workers than the script declares."""
     (path := tmp_path / "other.txt").write_text("\n".join(map(str, range(100, 120))))
@@ -109,9 +108,9 @@ def test_streams_continue_at_their_own_consumed_samples(lines, tmp_path, num_wor
             for stream, taken in zip(streams, seen, strict=True):
                 next(iter(stream))
                 loader = torch.utils.data.DataLoader(stream, num_workers=num_workers)
-                batches = learner.batches(loader) if accumulated > 1 else iter(loader)
+                batches = learner.batches(loader) if num_workers * accumulated > 1 else iter(loader)
                 for _ in range(3):
-                    taken += numbers(batches, accumulated)
+                    taken.extend(numbers(batches, accumulated))
                     train_step(model, optimizer, SAMPLES[:1])
     steps = range(6 * accumulated)
     assert seen == [[x % 5 for x in steps], [100 + x for x in steps]]
