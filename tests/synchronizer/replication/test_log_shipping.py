@@ -89,6 +89,8 @@ async def test_standby_that_keeps_up_gets_only_log_entries_and_fails_over_from_m
     record, states = standby.follower.hand_over()
     assert files.num_reads == 0
     assert (record, bits(states)) == (lineage.record, bits(lineage.states))
+    # The thread that decoded the last entry holds its result until it is scheduled again.
+    await asyncio.get_running_loop().shutdown_default_executor()
     handed = weakref.ref(states[0])
     del states
     assert handed() is None, "only the new leader holds the model"
