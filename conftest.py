@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import gc
+import logging
+import math
 import os
+import random
 import signal
+import sys
+import zlib
 from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -45,6 +50,10 @@ FLEETS_BEGIN_WITHIN = 0.7
 """The share of the other files among which the fleets are spread."""
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow_storage: spools keep their shipped time limits")
+
+
 @pytest.hookimpl(tryfirst=True)  # after the tiers, and before a folder orders its own files
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the files so that the cores stay busy and the workers finish together.
@@ -78,6 +87,39 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(tryfirst=True)  # before the fixtures of every scope
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seeds the global generators, so that a test's numbers do not depend on the tests before."""
+    random.seed(seed := zlib.crc32(item.nodeid.encode()))
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed(seed)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(seed)
+
+
+@pytest.fixture(autouse=True)
+def _collect_between_tests() -> None:
+    """Runs a long collection that is nearly due now, so that it uses up no time limit of a test."""
+    _, num_young, num_middle = gc.get_count()
+    if num_middle >= 10:
+        gc.collect()
+    elif num_young >= 7:
+        gc.collect(1)
+
+
+@pytest.fixture(autouse=True)
+def _patient_spools(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Journals are written, and watched files are read, before the call that asks for it returns.
+
+    With its shipped limits, a spool takes a busy machine for slow storage and stops waiting.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("slow_storage"):
+            patch.setattr("decoupled_diloco.spool._MAX_WAIT_S", 5.0)
+            patch.setattr("decoupled_diloco.spool._BURST_S", math.inf)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """The user's own DILOCO_ variables do not leak into tests."""
@@ -88,8 +130,12 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_handlers_left_behind() -> Iterator[None]:
-    """Commands that run in this process install signal handlers and never remove them."""
+    """Commands that run in this process set up signals and logging, and never undo that."""
+    root = logging.getLogger()
+    log_level, log_handlers = root.level, root.handlers[:]
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     yield
+    root.setLevel(log_level)
+    root.handlers[:] = log_handlers
     for number, handler in handlers.items():
         signal.signal(number, handler)

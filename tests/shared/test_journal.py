@@ -105,6 +105,7 @@ def test_a_path_that_cannot_be_opened_is_refused(tmp_path):
         Journal(tmp_path)
 
 
+@pytest.mark.slow_storage
 def test_lines_wait_in_order_for_storage_that_hangs_from_the_start(tmp_path, monkeypatch):
     os.mkfifo(path := tmp_path / "pipe")  # Opening it waits for a reader.
     monkeypatch.setattr("decoupled_diloco.telemetry.journal._is_torn", lambda _: False)

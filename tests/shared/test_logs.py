@@ -115,6 +115,7 @@ def test_forgotten_subject_is_logged_again(caplog):
     assert changes.log("link", "offline") is True
 
 
+@pytest.mark.slow_storage
 def test_a_log_that_takes_no_writes_blocks_no_caller(root, monkeypatch):
     theirs, ours = os.pipe()
     with os.fdopen(theirs) as reader, os.fdopen(ours, "w") as stalled:

@@ -6,6 +6,8 @@ import threading
 import time
 from functools import partial
 
+import pytest
+
 from decoupled_diloco import spool as module
 from decoupled_diloco.spool import Spool
 
@@ -19,6 +21,7 @@ def test_a_job_is_done_when_submit_returns_on_healthy_storage(monkeypatch):
     assert done == [1]
 
 
+@pytest.mark.slow_storage
 def test_a_full_queue_drops_the_newest_jobs_and_logs_the_gap_once(caplog):
     spool, answers, done = Spool("a share", max_jobs=3), threading.Event(), []
     spool.submit(answers.wait)
@@ -31,6 +34,7 @@ def test_a_full_queue_drops_the_newest_jobs_and_logs_the_gap_once(caplog):
     assert "8 writes were lost" in caplog.text
 
 
+@pytest.mark.slow_storage
 def test_callers_stop_waiting_for_slow_storage(monkeypatch):
     monkeypatch.setattr(module, "_BURST_S", 0.05)
     spool, done = Spool("a slow disk"), []

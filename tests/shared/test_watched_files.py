@@ -131,6 +131,7 @@ def test_rewriting_identical_contents_keeps_the_value(tmp_path: Path) -> None:
     assert watched.current() is before
 
 
+@pytest.mark.slow_storage
 def test_the_value_stays_in_use_while_the_storage_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

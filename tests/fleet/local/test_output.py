@@ -29,6 +29,7 @@ def test_a_lost_reader_raises_nothing(connect):
         Console().print("lost")
 
 
+@pytest.mark.slow_storage
 def test_a_stalled_reader_loses_the_newest_lines_and_blocks_nothing():
     theirs, ours = os.pipe()
     lines = [f"{number:0999}" for number in range(3000)]

@@ -197,6 +197,7 @@ async def test_a_synchronizer_starts_merges_and_stops_while_its_snapshots_hang(
         end_hang(folder)
 
 
+@pytest.mark.slow_storage
 async def test_rounds_go_on_while_the_tape_hangs_and_none_is_lost(tmp_path, monkeypatch):
     answers, write = threading.Event(), TapeWriter.write
     monkeypatch.setattr("synchronizer_server.tape.recording._PATIENCE_S", 0.1)
