@@ -287,8 +287,9 @@ def test_a_stop_after_the_last_global_step_leaves_a_complete_run(fleet: Fleet) -
 def test_a_stop_while_the_run_finishes_leaves_a_complete_run(fleet: Fleet) -> None:
     exports = "while ! grep -q learner-1 order; do sleep 0.02; done; " + FINISHES
     supervisor = fleet.supervisor([FINISHES, SERVES], evaluator=exports)
+    names = "learner-1", "synchronizer"
     outcome = fleet.run(
-        supervisor, once(lambda: supervisor.phase is Phase.FINISHING and fleet.up("learner-1"))
+        supervisor, once(lambda: supervisor.phase is Phase.FINISHING and fleet.up(*names))
     )
     assert (outcome.name, outcome.exit_code) == ("complete", 0)
     assert fleet.order() == ["learner-0", "learner-1", "evaluator", "synchronizer"]

@@ -12,7 +12,7 @@ from torch import nn
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2
-from learner_client import State
+from learner_client import Runtime, State
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -22,6 +22,7 @@ from tests.support.learner.learner_kit import (
     train,
 )
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.scripted.environment import virtual
 
 
 @pytest.mark.asyncio
@@ -187,14 +188,15 @@ async def test_another_layout_than_the_runs_is_refused():
     assert caught.value.reason is Reason.LAYOUT_MISMATCH
 
 
-@pytest.mark.asyncio
+@virtual
 async def test_joining_waits_for_a_synchronizer_that_starts_later_and_gives_up_with_a_reason():
     service = ScriptedSynchronizer(make_settings(), is_away=True)
+    runtime = Runtime(has_threads=False)
     with pytest.raises(DilocoError, match="away") as caught:
-        async with make_learner(service, make_model(), join_timeout_s=0.05):
+        async with make_learner(service, make_model(), runtime=runtime, join_timeout_s=0.05):
             pass
     assert caught.value.reason is Reason.UNAVAILABLE
-    late = make_learner(service, make_model())
+    late = make_learner(service, make_model(), runtime=runtime)
     entering = asyncio.create_task(late.__aenter__())
     await until(lambda: late.status.reason == "UNAVAILABLE")
     service.come_back()

@@ -10,8 +10,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Runtime
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-
-pytestmark = pytest.mark.asyncio
+from tests.support.scripted.environment import virtual
 
 CAUSE = "a proxy limits the size of requests"
 
@@ -32,6 +31,7 @@ async def push(service, learner, model, global_step):
     await until(lambda: sum(learner.status.pushes.values()) > num_pushes)
 
 
+@virtual
 async def test_a_join_that_times_out_while_the_seed_is_retried_names_the_error():
     service = ScriptedSynchronizer(make_settings())
     service.refuses["Push"] = DilocoError(Reason.UNAVAILABLE, CAUSE)
@@ -42,6 +42,7 @@ async def test_a_join_that_times_out_while_the_seed_is_retried_names_the_error()
 
 
 @pytest.mark.parametrize("reason", [Reason.UNAVAILABLE, Reason.OVERSIZED], ids=["reset", "413"])
+@pytest.mark.asyncio
 async def test_undelivered_pushes_are_logged_once_until_their_fragments_arrive(reason, caplog):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with make_learner(service, model) as learner:
@@ -54,6 +55,7 @@ async def test_undelivered_pushes_are_logged_once_until_their_fragments_arrive(r
         assert dict(learner.status.pushes) == {reason: 3, "ACCEPTED": 5}
 
 
+@virtual
 async def test_a_push_that_times_out_while_it_is_retried_logs_the_error(caplog):
     service = ScriptedSynchronizer(make_settings(push_floor_s=0.2, push_timeout_s=0.2))
     model = make_model()
@@ -64,6 +66,7 @@ async def test_a_push_that_times_out_while_it_is_retried_logs_the_error(caplog):
         assert len(warnings_of(caplog)) == 1
 
 
+@pytest.mark.asyncio
 async def test_a_push_that_succeeds_on_a_retry_is_not_logged(caplog):
     service, model = ScriptedSynchronizer(make_settings()), make_model()
     async with make_learner(service, model) as learner:

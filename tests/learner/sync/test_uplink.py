@@ -15,8 +15,7 @@ from learner_client.transport.runtime import Runtime
 from tests.support.learner.learner_kit import NAME, make_learner, make_model, make_settings, train
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-
-pytestmark = pytest.mark.asyncio
+from tests.support.scripted.environment import virtual
 
 
 @contextlib.asynccontextmanager
@@ -46,6 +45,7 @@ async def first_push_blocked(monkeypatch, report_after_s):
         yield service, begun, unblocked
 
 
+@pytest.mark.asyncio
 async def test_second_push_is_reported_until_the_first_is_sent_and_needs_no_answer(monkeypatch):
     monkeypatch.setattr(uplink, "PATIENCE_S", 3600.0)
     async with first_push_blocked(monkeypatch, 0.01) as (service, begun, unblocked):
@@ -59,6 +59,7 @@ async def test_second_push_is_reported_until_the_first_is_sent_and_needs_no_answ
 @pytest.mark.parametrize(
     ("patience_s", "report_after_s"), [(0.05, 0.01), (3600.0, 0.0)], ids=["stalled", "old leader"]
 )
+@pytest.mark.asyncio
 async def test_second_push_overtakes_a_blocked_one(patience_s, report_after_s, monkeypatch):
     monkeypatch.setattr(uplink, "PATIENCE_S", patience_s)
     async with first_push_blocked(monkeypatch, report_after_s) as (service, _, _):
@@ -66,6 +67,7 @@ async def test_second_push_overtakes_a_blocked_one(patience_s, report_after_s, m
         assert [x.header.global_step for x in service.pushes] == [2]
 
 
+@pytest.mark.asyncio
 async def test_turns_follow_arrival_and_survive_cancellations(monkeypatch):
     monkeypatch.setattr(uplink, "PATIENCE_S", 3600.0)
     link, begun = Uplink(), []
@@ -84,6 +86,7 @@ async def test_turns_follow_arrival_and_survive_cancellations(monkeypatch):
         assert "".join(begun) == expected
 
 
+@virtual
 async def test_progress_extends_a_turn(monkeypatch):
     monkeypatch.setattr(uplink, "PATIENCE_S", 0.2)
     link, first, loop = Uplink(), Upload(), asyncio.get_running_loop()

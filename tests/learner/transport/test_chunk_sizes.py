@@ -51,7 +51,8 @@ async def test_round_uses_the_chunks_of_its_link(codec, size, seconds, largest, 
     async with (
         serving(settings=settings) as fleet,
         asyncio.timeout(40),
-        Learner(model, address=fleet.address, learner_id="a") as learner,
+        # On a busy machine, loopback would pass for a long link, whose stripes have other chunks.
+        Learner(model, address=fleet.address, learner_id="a", connections=1) as learner,
     ):
         monkeypatch.setattr(Stager, "add", counted)
         fleet.engine.rounds.codecs.observe("a", 10**10, seconds)

@@ -14,9 +14,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client import Runtime, State
 from learner_client.core.leadership import MAX_LEARNT
-from tests.support.learner.failover_fleet import A, B, C, Cluster, no_leader, virtual
+from tests.support.learner.failover_fleet import A, B, C, Cluster, no_leader
 from tests.support.learner.learner_kit import NAME, local_vector, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.scripted.environment import virtual
 
 # -- the leader is gone --------------------------------------------------------------------
 

@@ -53,6 +53,14 @@ def _large_fragments(monkeypatch):
     monkeypatch.setattr(fake_learner, "TENSORS", tensors)
 
 
+@pytest.fixture(autouse=True)
+def _patient_stripes(monkeypatch):
+    """A stripe is given up only where a test asks for it, and never because the machine is busy."""
+    monkeypatch.setattr("decoupled_diloco.rpc.stripes._CONNECT_S", PATIENCE_S)
+    for module in (striped_push, striped_watch):
+        monkeypatch.setattr(module, "PATIENCE_S", PATIENCE_S)
+
+
 class Rig:
     """One learner whose every connection has its own proxy: control, bulk, then the extra ones."""
 
@@ -215,9 +223,8 @@ async def test_a_synchronizer_that_offers_no_stripes_gets_none(monkeypatch):
 @pytest.mark.asyncio
 async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch):
     async with seeded() as rig:
-        monkeypatch.setattr(
-            striped_push, "PATIENCE_S", 0.1 if how is CutKind.BLACKHOLE else PATIENCE_S
-        )
+        if how is CutKind.BLACKHOLE:
+            monkeypatch.setattr(striped_push, "PATIENCE_S", 0.1)
         header, payload = await rig.pulled()
         lost, before = rig.links[2], rig.carried("up")[1]
         lost.limit(200_000, Way.UP)

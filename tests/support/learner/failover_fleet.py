@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import random
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -11,7 +10,6 @@ from learner_client import Learner, Runtime
 from tests.support.learner.learner_kit import NAME, make_model, make_settings
 from tests.support.learner.memory_transport import InMemoryTransport
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
-from tests.support.scripted.environment import run_in_virtual_time
 
 A, B, C = "127.0.0.1:1001", "127.0.0.1:1002", "127.0.0.1:1003"
 
@@ -67,13 +65,3 @@ class Cluster:
             "on_move": self.moves.append,
         }
         return Learner(self.model, **(defaults | changes))
-
-
-def virtual(test):
-    """Runs a test in virtual time, where minutes pass at once."""
-
-    @functools.wraps(test)
-    def run(*args, **kwargs):
-        run_in_virtual_time(test(*args, **kwargs))
-
-    return run

@@ -6,6 +6,7 @@ An hour of heartbeats and back-offs passes at once, and the order of events is d
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import logging
 import math
@@ -72,3 +73,13 @@ def run_in_virtual_time(main: Coroutine[Any, Any, T]) -> T:
             logging.disable(level)
             if was_collecting:
                 gc.enable()
+
+
+def virtual(test):
+    """Runs a test in virtual time, where minutes pass at once and a busy machine delays nothing."""
+
+    @functools.wraps(test)
+    def run(*args, **kwargs):
+        run_in_virtual_time(test(*args, **kwargs))
+
+    return run

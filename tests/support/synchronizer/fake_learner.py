@@ -102,6 +102,7 @@ class Fleet:
     by_token: bool = False
     journal: object = None
     on_event: object = None
+    _skipped_s = 0.0
 
     async def start(self) -> Fleet:
         self._runners = [
@@ -115,7 +116,7 @@ class Fleet:
             tensors_runner=self._runners[0],
             store_runner=self._runners[1],
             digest_runner=self._runners[2],
-            clock=time.monotonic,
+            clock=lambda: time.monotonic() + self._skipped_s,
             journal_path=self.journal,
             on_event=self.on_event,
             refusals=self.refusals,
@@ -154,6 +155,26 @@ class Fleet:
 
     def channel(self, purpose: str, security: Security | None = None) -> grpc.aio.Channel:
         return open_channel(self.address, purpose, security or self.security)
+
+    def skip(self, seconds: float) -> None:
+        """Advances the leader's clock. A limit can then be long enough for any busy machine."""
+        self._skipped_s += seconds
+        self.engine._timer.set()
+
+    def shorten(self, **limits_s: float) -> None:
+        """Changes time limits that only the rest of a test is meant to meet."""
+        assert self.settings.strategy != "auto", "the leader would work with a copy of the settings"
+        for name, seconds in limits_s.items():
+            object.__setattr__(self.engine.deps.settings, name, seconds)
+
+    async def has_staged(self, learner_id: str, num_bytes: int) -> None:
+        """Waits until the core knows the header of a learner's push, and this many of its bytes."""
+
+        def is_staged() -> bool:
+            pushes = (x.pending.get(learner_id) for x in self.engine.core.state.rounds)
+            return any(x and x.header and x.staged_bytes == num_bytes for x in pushes)
+
+        await until(is_staged, f"{num_bytes} bytes of {learner_id}")
 
     @property
     def committed(self) -> int:

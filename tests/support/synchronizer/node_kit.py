@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from typing import NoReturn
 
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.channel import ChannelOpener, open_channel
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.http.history import History
@@ -20,6 +24,7 @@ from synchronizer_server.settings import ServerSettings
 from synchronizer_server.store.identity import StoreIdentity
 from synchronizer_server.store.memory import MemoryStore
 from synchronizer_server.tape.recording import TapeOptions
+from tests.support.scripted.environment import virtual
 from tests.support.synchronizer.fake_learner import make_settings
 from tests.support.synchronizer.inline_runner import InlineRunner
 
@@ -33,6 +38,7 @@ class Process:
     def __init__(
         self, path: Path, server: MemoryLeaseServer, lease: MemoryLease, store: MemoryStore,
         run: RunSettings | None = None, *, tape: TapeOptions | None = None,
+        opener: ChannelOpener = open_channel,
     ) -> None:  # fmt: skip
         run = run or make_settings(lease_timeout_s=0.4, replication="one")
         self.identity = StoreIdentity(path)
@@ -43,7 +49,7 @@ class Process:
             address=UNUSED_ADDRESS, key=KEY, timeout_s=run.lease_timeout_s, num_peers=1,
         )  # fmt: skip
         self.leadership = Leadership(
-            candidate, lease_store=lease, ask_peers=self.ask_peers, clock=time.monotonic,
+            candidate, lease_store=lease, ask_peers=self.ask_peers, clock=server.clock,
             forced_term=self.identity.forced_term, persist_promotion=self.persist_promotion,
         )  # fmt: skip
         self.election = Election(
@@ -52,7 +58,8 @@ class Process:
         )  # fmt: skip
         resources = Resources(
             store=store, membership=MemoryMembership(server=server), tensors_runner=runner,
-            store_runner=runner, clock=time.monotonic, on_event=self.history.record, tape=tape,
+            store_runner=runner, clock=server.clock, on_event=self.history.record, tape=tape,
+            opener=opener,
         )  # fmt: skip
         self.board = Switchboard()
         self.node = Node(
@@ -85,9 +92,15 @@ class Process:
 class LeaseStoreFixture:
     """An in-memory lease store and the synchronizer nodes that use it."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(
+        self,
+        path: Path,
+        clock: Callable[[], float] = time.monotonic,
+        opener: ChannelOpener = open_channel,
+    ) -> None:
         self.path = path
-        self.server = MemoryLeaseServer()
+        self.server = MemoryLeaseServer(clock=clock)
+        self._opener = opener
         self.tasks: list[asyncio.Task[None]] = []
         self.processes: list[Process] = []
 
@@ -95,7 +108,8 @@ class LeaseStoreFixture:
                 store: MemoryStore | None = None,
                 run: RunSettings | None = None) -> tuple[Process, MemoryLease]:  # fmt: skip
         lease_store = lease(self.server)
-        made = Process(self.path / name, self.server, lease_store, store or MemoryStore(), run)
+        store = store or MemoryStore()
+        made = Process(self.path / name, self.server, lease_store, store, run, opener=self._opener)
         self.processes.append(made)
         return made, lease_store
 
@@ -106,6 +120,15 @@ class LeaseStoreFixture:
         self.server.term, self.server.in_sync_revision = 4, 17
         self.server.in_sync = frozenset(x.identity.store_id for x in processes)
 
+    async def stop(self) -> None:
+        """Stops all nodes, and raises their errors."""
+        for process in self.processes:
+            process.stopping.set()
+        for task in self.tasks:
+            with contextlib.suppress(asyncio.CancelledError):
+                async with asyncio.timeout(30):
+                    await task
+
 
 @contextlib.asynccontextmanager
 async def running_nodes(path: Path) -> AsyncIterator[LeaseStoreFixture]:
@@ -114,9 +137,27 @@ async def running_nodes(path: Path) -> AsyncIterator[LeaseStoreFixture]:
     try:
         yield made
     finally:
-        for process in made.processes:
-            process.stopping.set()
-        for task in made.tasks:
-            with contextlib.suppress(asyncio.CancelledError):
-                async with asyncio.timeout(30):
-                    await task
+        await made.stop()
+
+
+def virtual_nodes(path: Path) -> LeaseStoreFixture:
+    """Returns a lease store for a test with `with_virtual_leases`. Its nodes reach no other."""
+
+    def refuse(address: str, *_: object, **__: object) -> NoReturn:
+        raise DilocoError(Reason.UNAVAILABLE, f"{address} does not answer")
+
+    return LeaseStoreFixture(path, lambda: asyncio.get_running_loop().time(), refuse)
+
+
+def with_virtual_leases(test):
+    """Runs a test of the fixture ``lease_store`` in virtual time, so that no renewal is late."""
+
+    @virtual
+    @functools.wraps(test)
+    async def run(lease_store: LeaseStoreFixture, **others: object) -> None:
+        try:
+            await test(lease_store, **others)
+        finally:
+            await lease_store.stop()
+
+    return run

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from benchmarks.harness.polling import until
 from synchronizer_server.core.election import Role
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.membership import MemoryLease, MemoryLeaseServer
 from synchronizer_server.membership.lease_base import LeaseView
+from tests.support.scripted.environment import virtual
 
 KEY = b"a key of sixteen bytes"
 TIMEOUT_S = 0.2
@@ -30,10 +29,10 @@ def contender(server: MemoryLeaseServer) -> Leadership:
     )
 
 
-@pytest.mark.asyncio
+@virtual
 async def test_an_earlier_in_sync_set_is_not_written_to_an_emptied_lease_store() -> None:
     """A renewal of the next term, before its replication begins, names our own store alone."""
-    server = MemoryLeaseServer()
+    server = MemoryLeaseServer(clock=asyncio.get_running_loop().time)
     leadership = contender(server)
     views: list[LeaseView | None] = []
     ticking = asyncio.ensure_future(leadership.run())

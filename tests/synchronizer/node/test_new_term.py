@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
-import threading
-import time
 import weakref
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-import pytest_asyncio
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.claims import Claim
 from synchronizer_server.membership import MemoryLease
-from synchronizer_server.runner import ThreadRunner
 from synchronizer_server.store.memory import MemoryStore
 from tests.support.synchronizer.fake_learner import make_settings
-from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, running_nodes
+from tests.support.synchronizer.inline_runner import InlineRunner
+from tests.support.synchronizer.node_kit import (
+    KEY,
+    LeaseStoreFixture,
+    running_nodes,
+    virtual_nodes,
+    with_virtual_leases,
+)
 from tests.support.synchronizer.replication_kit import Lineage, bits, store_with
 
 RUN = make_settings(num_fragments=3, lease_timeout_s=0.4, replication="one")
@@ -52,15 +55,12 @@ class UnansweredLease(MemoryLease):
         return await super().renew(*args, **kwargs)  # type: ignore[arg-type]
 
 
-@pytest_asyncio.fixture
-async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
-    async with running_nodes(tmp_path) as made:
-        yield made
+@pytest.fixture
+def lease_store(tmp_path: Path) -> LeaseStoreFixture:
+    return virtual_nodes(tmp_path)
 
 
-pytestmark = pytest.mark.asyncio
-
-
+@with_virtual_leases
 async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -78,6 +78,7 @@ async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     assert not full.leads
 
 
+@with_virtual_leases
 async def test_the_only_store_in_sync_begins_once_its_disk_has_room(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -91,6 +92,7 @@ async def test_the_only_store_in_sync_begins_once_its_disk_has_room(
     assert lease_store.server.in_sync == {alone.identity.store_id}
 
 
+@with_virtual_leases
 async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -108,6 +110,7 @@ async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
     assert lease_store.server.in_sync == {waiting.identity.store_id}
 
 
+@with_virtual_leases
 async def test_a_leader_that_loses_redis_before_serving_steps_down(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -123,6 +126,7 @@ async def test_a_leader_that_loses_redis_before_serving_steps_down(
     assert lease_store.server.in_sync == {other.identity.store_id}
 
 
+@with_virtual_leases
 async def test_a_leader_waiting_for_redis_stops_at_once(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -137,28 +141,37 @@ async def test_a_leader_waiting_for_redis_stops_at_once(
     assert lease_store.server.lease is None, "another one need not wait until it has run out"
 
 
+@with_virtual_leases
 async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    is_beginning, may_begin = threading.Event(), threading.Event()
+    is_beginning, may_begin = asyncio.Event(), asyncio.Event()
 
     class SlowStore(MemoryStore):
         def begin_term(self, *args):
             is_beginning.set()
-            may_begin.wait(30)
             super().begin_term(*args)
+
+    class SlowRunner(InlineRunner):
+        def submit(self, job):
+            return asyncio.ensure_future(self._answer(super().submit(job)))
+
+        async def _answer(self, outcome):
+            if is_beginning.is_set():
+                await may_begin.wait()
+            return await outcome
 
     slow, _ = lease_store.process("slow", store=SlowStore())
     other, _ = lease_store.process("other")
-    runner = ThreadRunner("store")
-    object.__setattr__(slow.node._resources, "store_runner", runner)
+    object.__setattr__(slow.node._resources, "store_runner", SlowRunner())
     lease_store.names(slow, other)
     lease_store.start(slow)
     try:
         await until(is_beginning.is_set)
-        term, three_leases_later = lease_store.server.term, time.monotonic() + 1.2
+        term, three_leases_later = lease_store.server.term, lease_store.server.clock() + 1.2
         lease_store.start(other)
         await until(lambda: slow.leadership.core.held_until > three_leases_later)
+        assert not slow.leads
     finally:
         may_begin.set()
     await until(lambda: slow.leads)
@@ -166,6 +179,7 @@ async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
     assert not other.leads
 
 
+@with_virtual_leases
 async def test_a_term_that_failed_after_the_hand_over_begins_again_from_the_store(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -181,9 +195,9 @@ async def test_a_term_that_failed_after_the_hand_over_begins_again_from_the_stor
     assert bits({p: updates.state(p) for p in lineage.states}) == bits(lineage.states)
 
 
-async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(
-    lease_store: LeaseStoreFixture,
-) -> None:
+@pytest.mark.asyncio
+async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(tmp_path: Path) -> None:
+    """This needs a real loop, because a virtual one keeps all of its tasks."""
     models, is_freed = [], []
 
     class Watched(MemoryStore):
@@ -191,12 +205,17 @@ async def test_a_deposed_leader_frees_its_model_before_it_loads_the_store(
             is_freed.extend(model() is None for model in models)
             return super().load()
 
-    alone, _ = lease_store.process("alone", store=store_with(Lineage(), Watched()), run=RUN)
-    object.__setattr__(alone.node._resources, "collect_garbage", lambda: models and gc.collect())
-    lease_store.names(alone)
-    lease_store.start(alone)
-    await until(lambda: alone.leads)
-    models.append(weakref.ref(alone.node.engine().updates.state(0)))
-    alone.leadership.on_claim(Claim(run_id=RUN.run_id, term=99, leader_id="other").signed_with(KEY))
-    await until(lambda: is_freed)
+    async with running_nodes(tmp_path) as lease_store:
+        alone, _ = lease_store.process("alone", store=store_with(Lineage(), Watched()), run=RUN)
+        object.__setattr__(
+            alone.node._resources, "collect_garbage", lambda: models and gc.collect()
+        )
+        lease_store.names(alone)
+        lease_store.start(alone)
+        await until(lambda: alone.leads)
+        models.append(weakref.ref(alone.node.engine().updates.state(0)))
+        alone.leadership.on_claim(
+            Claim(run_id=RUN.run_id, term=99, leader_id="other").signed_with(KEY)
+        )
+        await until(lambda: is_freed)
     assert is_freed[0]

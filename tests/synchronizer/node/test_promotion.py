@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
-import pytest_asyncio
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
@@ -20,7 +18,13 @@ from synchronizer_server.membership import MemoryLease
 from synchronizer_server.node import promotion
 from synchronizer_server.service.switchboard import Switchboard, SwitchedAdmin
 from synchronizer_server.store.memory import MemoryStore
-from tests.support.synchronizer.node_kit import KEY, LeaseStoreFixture, Process, running_nodes
+from tests.support.synchronizer.node_kit import (
+    KEY,
+    LeaseStoreFixture,
+    Process,
+    virtual_nodes,
+    with_virtual_leases,
+)
 from tests.support.synchronizer.replication_kit import SETTINGS, Lineage, store_with
 
 RUN = dataclasses.replace(SETTINGS, lease_timeout_s=0.4, replication="one")
@@ -73,13 +77,9 @@ class Disk(MemoryStore):
         super().begin_term(term, record)  # type: ignore[arg-type]
 
 
-@pytest_asyncio.fixture
-async def lease_store(tmp_path: Path) -> AsyncIterator[LeaseStoreFixture]:
-    async with running_nodes(tmp_path) as made:
-        yield made
-
-
-pytestmark = pytest.mark.asyncio
+@pytest.fixture
+def lease_store(tmp_path: Path) -> LeaseStoreFixture:
+    return virtual_nodes(tmp_path)
 
 
 def standby(lease_store: LeaseStoreFixture, store: MemoryStore) -> Process:
@@ -109,6 +109,7 @@ async def refused(process: Process, name: str = "b", **changes: Any) -> Reason:
     return caught.value.reason
 
 
+@with_virtual_leases
 async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_same_answer(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -134,6 +135,7 @@ async def test_it_leads_from_its_last_complete_cut_and_a_repetition_gets_the_sam
     assert ("leadership", "by_word") in {(x.subject, x.reason) for x in status.waits}
 
 
+@with_virtual_leases
 async def test_a_store_without_a_complete_cut_is_never_promoted(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -143,6 +145,7 @@ async def test_a_store_without_a_complete_cut_is_never_promoted(
     assert far.identity.forced_term == 0
 
 
+@with_virtual_leases
 async def test_a_promotion_whose_term_cannot_begin_is_withdrawn(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -165,6 +168,7 @@ async def test_a_promotion_whose_term_cannot_begin_is_withdrawn(
     assert far.leads
 
 
+@with_virtual_leases
 async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
     lease_store: LeaseStoreFixture,
 ) -> None:
@@ -199,6 +203,7 @@ async def test_a_failed_earlier_term_is_not_reported_as_the_promotion_result(
     assert far.identity.forced_term == answer.claim.term
 
 
+@with_virtual_leases
 async def test_a_forced_term_that_ends_before_it_begins_is_reported(
     lease_store: LeaseStoreFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +236,7 @@ async def test_a_forced_term_that_ends_before_it_begins_is_reported(
     assert far.leads
 
 
+@pytest.mark.asyncio
 async def test_a_status_request_delivers_the_callers_claim() -> None:
     claim = Claim(run_id="run", term=TERM_GAP, leader_id="far")
     heard: list[Claim] = []

@@ -291,9 +291,9 @@ async def test_a_record_holds_what_happened_in_its_round(tmp_path: Path) -> None
 
 async def test_a_hung_learner_does_not_block_the_drain_forever() -> None:
     """A drain waits for rounds in flight; a crash of the process in it loses nothing either."""
-    settings = make_settings(num_learners=1, push_floor_s=0.3, push_timeout_s=0.3)
-    fleet = await Fleet(settings=settings).start()
+    fleet = await Fleet(settings=make_settings(num_learners=1, strategy="balanced")).start()
     (a,) = await fleet.seeded("a")
+    fleet.shorten(push_floor_s=0.3, push_timeout_s=0.3)
     await a.step()
     await a.expect("pull")
     await asyncio.wait_for(fleet.stop(drain=True), 15)

@@ -213,7 +213,7 @@ async def test_a_norm_far_above_the_usual_is_refused_over_the_wire() -> None:
 
 
 async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memory() -> None:
-    settings = make_settings(num_learners=2, grace=False, push_floor_s=0.3, push_timeout_s=0.3)
+    settings = make_settings(num_learners=2, grace=False, push_floor_s=10.0, push_timeout_s=10.0)
     async with serving(settings=settings) as fleet:
         honest, evil = await fleet.seeded("honest", "evil")
         await evil.step()
@@ -226,7 +226,10 @@ async def test_a_push_that_stalls_in_mid_stream_ends_in_time_and_frees_its_memor
             yield chunk_at(payload, 0, 8)
             await asyncio.Event().wait()
 
-        answer = await fleet.stub.Push(stalls(), timeout=20.0)
+        pushing = fleet.stub.Push(stalls(), timeout=20.0)
+        await fleet.has_staged("evil", 8)
+        fleet.skip(settings.push_timeout_s)
+        answer = await pushing
         assert (answer.outcome, answer.reason) == (DROPPED, "TOO_LATE")
         assert fleet.engine.pending_pushes.staged_bytes == 0
         assert not list(fleet.engine.pending_pushes)

@@ -86,13 +86,12 @@ async def test_unknown_learners_and_invalid_requests_get_no_lease(fleet):
 
 
 async def test_silent_learner_loses_its_leases_and_is_notified():
-    settings = make_settings(
-        **LEASES, heartbeat_timeout_s=0.3, heartbeat_interval_s=0.1, num_learners=1
-    )
+    settings = make_settings(**LEASES, num_learners=1)
     async with serving(settings=settings) as fleet:
         learner = await fleet.learner("a")
         await lease(fleet, learner, "1")
         found = core_of(fleet).roster.find("a")
+        fleet.skip(settings.heartbeat_timeout_s)
         await until(lambda: found.lease_lost)
         assert found.state is LearnerState.GONE
         assert core_of(fleet).data.record.num_returned == 10

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 
-import grpc
 import numpy as np
 import pytest
 
@@ -43,11 +42,10 @@ def drain(fleet: Fleet, learner_id: str, request_id: str = "d") -> object:
 
 
 def roll_back(
-    fleet: Fleet, fragment: int, *, request_id: str = "r", reason: str = "it went bad",
-    timeout_s: float = PATIENCE_S,
-) -> object:  # fmt: skip
+    fleet: Fleet, fragment: int, *, request_id: str = "r", reason: str = "it went bad"
+) -> object:
     request = pb.RollBackFragmentRequest(request_id=request_id, fragment=fragment, reason=reason)
-    return fleet.admin.RollBackFragment(request, timeout=timeout_s)
+    return fleet.admin.RollBackFragment(request, timeout=PATIENCE_S)
 
 
 async def test_quorum_is_set_once_and_warns_above_the_live_learners(
@@ -164,19 +162,19 @@ async def test_rollback_is_exact_persisted_and_sent_as_a_full_fragment() -> None
     async with serving(settings=make_settings(num_learners=1), store=store) as fleet:
         a = await trained(fleet, 8)
         engine = fleet.engine
-        fragment = (engine.core.state.last_opened + 1) % 4
+        await until(lambda: engine.core.state.last_opened > fleet.committed)
+        ordinary_steps = range(fleet.committed + 1, engine.core.state.last_opened + 1)
+        fragment = ordinary_steps.stop % 4
         before = engine.core.state.lineage.before(fragment)
         assert before is not None
         older = store.state_at(fragment, before).published
         assert not np.array_equal(older, engine.updates.published(fragment))
         held = held_to(dict(enumerate(engine.updates.versions())))
         answer = asyncio.ensure_future(roll_back(fleet, fragment))
-        while not answer.done():  # the rounds before it are ordinary ones
-            await a.step()
-            pull = await a.expect("pull")
-            assert pull.fragment != fragment
-            await a.push(pull)
-            await asyncio.wait([answer], timeout=0.05)
+        await until(lambda: engine.core.state.roll_backs or answer.done())
+        for step in ordinary_steps:
+            assert (await a.turn()).fragment != fragment
+            await fleet.committed_is(step)
         version = (await answer).version
         assert version.digest == before.digest
         assert np.array_equal(engine.updates.published(fragment), older)
@@ -234,9 +232,10 @@ async def test_impossible_rollback_is_refused_and_pending_one_fails_at_the_end()
     assert numbers(error.message) == [4, 0, 3]
     error = await refusal(roll_back(fleet, 1, reason=" \n"))
     assert error.reason is Reason.CONFIG_INVALID
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await roll_back(fleet, 1, request_id="late", timeout_s=0.2)
-    assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    impatient = roll_back(fleet, 1, request_id="late")
+    await until(lambda: fleet.engine.core.state.roll_backs)
+    assert impatient.cancel(), "it has no answer yet"
+    await fleet.status()
     assert fleet.engine.core.state.roll_backs, "whoever hangs up has ordered it all the same"
     waiting = asyncio.ensure_future(refusal(roll_back(fleet, 1, request_id="late")))
     fleet.engine.handle(ev.DrainStarted())

@@ -252,9 +252,9 @@ async def test_pushes_of_unknown_learners_are_not_remembered() -> None:
 
 
 async def test_a_stream_whose_partners_never_come_is_answered() -> None:
-    settings = make_settings(num_learners=1, push_floor_s=0.2, push_timeout_s=0.2)
-    async with serving(settings=settings) as fleet:
+    async with serving(settings=make_settings(num_learners=1, strategy="balanced")) as fleet:
         (a,) = await fleet.seeded("a")
+        fleet.shorten(push_floor_s=0.2, push_timeout_s=0.2)
         await a.step()
         pull = await a.expect("pull")
         payload = a.encode(vector_for(pull.fragment, a.num_elements(pull.fragment), 1))

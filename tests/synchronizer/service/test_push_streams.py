@@ -115,7 +115,7 @@ async def test_push_resumed_with_a_different_payload_is_refused() -> None:
 async def test_stalled_push_is_answered_and_does_not_block_the_round(
     num_chunks: int, reason: str
 ) -> None:
-    settings = make_settings(quorum=1, num_learners=2, push_floor_s=0.3, push_timeout_s=0.3)
+    settings = make_settings(quorum=1, num_learners=2, push_floor_s=20.0, push_timeout_s=20.0)
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
         for learner in (a, b):
@@ -125,8 +125,9 @@ async def test_stalled_push_is_answered_and_does_not_block_the_round(
         chunks = [chunk_at(payload, 0, 8)] * num_chunks
         header = b.header_for(pulls["b"], payload)
         stalled = BrokenPush(b, [pb.PushRequest(header=header), *chunks])
-        await until(lambda: list(fleet.engine.pending_pushes))
+        await fleet.has_staged("b", 8 * num_chunks)
         assert (await a.push(pulls["a"])).outcome == ACCEPTED
+        fleet.skip(settings.push_timeout_s)
         answer = await asyncio.wait_for(stalled.call, 10)
         assert (answer.outcome, answer.reason) == (DROPPED, reason)
         await fleet.committed_is(1)

@@ -145,12 +145,9 @@ async def test_a_hostile_donor_is_refused_and_the_next_one_asked(
 
 
 async def test_stalled_donor_is_replaced_and_notified() -> None:
-    # With "auto", the leader would work with a copy of the settings that are changed below.
     async with serving(**recovering(strategy="balanced")) as fleet:
         a, b = await trained(fleet, "a", "b")
-        # Not before: on a busy machine the pushes of the first round would be late.
-        object.__setattr__(fleet.engine.deps.settings, "push_floor_s", 0.2)
-        object.__setattr__(fleet.engine.deps.settings, "push_timeout_s", 0.5)
+        fleet.shorten(push_floor_s=0.2, push_timeout_s=0.5)
         x = await fleet.learner("x")
         recipient = Recipient(x)
         asked = await a.expect("donate")
@@ -168,8 +165,9 @@ async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
-    async with serving(**recovering(push_floor_s=0.3, push_timeout_s=0.5)) as fleet:
+    async with serving(**recovering(strategy="balanced")) as fleet:
         (a,) = await trained(fleet, "a")
+        fleet.shorten(push_floor_s=0.3, push_timeout_s=0.5)
         x = await fleet.learner("x")
         fleet.engine.layout = huge(fleet)
         payload = bytes(24 * CHUNK_BYTES)

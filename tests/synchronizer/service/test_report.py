@@ -134,9 +134,9 @@ async def test_disconnected_or_departed_learner_is_removed_at_once() -> None:
 
 
 async def test_silent_learner_gets_learner_gone_and_may_reconnect() -> None:
-    settings = make_settings(heartbeat_interval_s=0.05, heartbeat_timeout_s=0.3)
-    async with serving(settings=settings) as fleet:
+    async with serving() as fleet:
         a = await fleet.learner("a")
+        fleet.skip(fleet.settings.heartbeat_timeout_s)
         end = await a.end()
         assert end is not None
         assert end.reason is Reason.LEARNER_GONE
@@ -145,16 +145,15 @@ async def test_silent_learner_gets_learner_gone_and_may_reconnect() -> None:
 
 
 async def test_heartbeats_alone_keep_a_learner_live() -> None:
-    settings = make_settings(heartbeat_interval_s=0.05, heartbeat_timeout_s=1.5)
-    async with serving(settings=settings) as fleet:
+    async with serving() as fleet:
         a, b = await fleet.learner("a"), await fleet.learner("b")
-        ending = asyncio.ensure_future(b.end())
-        while not ending.done():
-            await a.send_report(heartbeat=pb.Heartbeat())
-            await asyncio.wait([ending], timeout=0.05)
-        assert ending.result().reason is Reason.LEARNER_GONE
         learner = fleet.engine.core.state.roster.find("a")
-        assert learner is not None
+        fleet.skip(fleet.settings.heartbeat_timeout_s / 2)
+        sent_at = fleet.engine.deps.clock()
+        await a.send_report(heartbeat=pb.Heartbeat())
+        await until(lambda: learner.last_seen_at >= sent_at)
+        fleet.skip(fleet.settings.heartbeat_timeout_s / 2)
+        assert (await b.end()).reason is Reason.LEARNER_GONE
         assert learner.live
 
 
