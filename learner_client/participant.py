@@ -41,6 +41,7 @@ from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import Guess, Script, ScriptWarning
+from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, ProcessState, Session, View
 from learner_client.step.readings import StepReadings
@@ -115,6 +116,9 @@ class Participant(ABC):
         )
         self._guesses = [create(self._script) for create in guesses]
         self._joined_guesses = contextlib.ExitStack()
+        self.trainer_record = TrainerRecord(
+            self._script, self._guesses, lambda: self._view, self._call
+        )
 
     def _open_session(
         self,

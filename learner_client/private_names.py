@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import operator
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason
@@ -31,9 +32,26 @@ def private_name(path: str, *, without: str, warn: Warn = log_warning) -> Any:  
         return pkgutil.resolve_name(path)
     except (ImportError, AttributeError):
         library = path.replace(":", ".").partition(".")[0]
-        warn(
-            Reason.FEATURE_DISABLED,
-            f"this version of {library} lacks {path.replace(':', '.')}, so {without}; upgrade "
-            f"decoupled-diloco, or install the {library} of its lock file",
-        )
+        _warn_of_absence(library, path.replace(":", "."), without, warn)
         return None
+
+
+def has_names(
+    owner: object, paths: Iterable[str], library: str, *, without: str, warn: Warn = log_warning
+) -> bool:
+    """Whether an object of a library has all these dotted attributes. If not, it warns."""
+    for path in paths:
+        try:
+            operator.attrgetter(path)(owner)
+        except AttributeError:
+            _warn_of_absence(library, path, without, warn)
+            return False
+    return True
+
+
+def _warn_of_absence(library: str, name: str, without: str, warn: Warn) -> None:
+    warn(
+        Reason.FEATURE_DISABLED,
+        f"this version of {library} lacks {name}, so {without}; upgrade decoupled-diloco, or "
+        f"install the {library} of its lock file",
+    )

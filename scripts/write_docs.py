@@ -115,6 +115,7 @@ needs to launch it. It also reads these:
 | --- | --- |
 | `DILOCO_FROZEN_WEIGHTS` | the default of [`frozen_weights`](training-loop.md#frozen-weights) |
 | `DILOCO_SPLIT_DATA` | `false` leaves [a trainer's data](integrations.md#unchanged-scripts) whole |
+| `DILOCO_TOKENS_PER_SAMPLE` | declares [the tokens](integrations.md#tokens-in-lightning) |
 
 ## A relay
 

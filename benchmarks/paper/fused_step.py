@@ -24,8 +24,8 @@ from torch import Tensor
 from benchmarks.paper.small_model import Array
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from learner_client.core.schedule import ScheduleClock
 from learner_client.model.parameters import ModuleParameters
-from learner_client.train.loop import ScheduleClock
 from learner_client.train.model_config import ModelConfig
 from learner_client.train.schedule import learning_rate_at
 from learner_client.train.setup import Setup

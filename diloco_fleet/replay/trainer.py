@@ -11,12 +11,13 @@ from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.replay.run import Replayed
+from learner_client.core.schedule import ScheduleClock
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.data import ShardedBatches, batch_of, leased_order
 from learner_client.train.device import resolve_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
-from learner_client.train.loop import Batch, ScheduleClock
+from learner_client.train.loop import Batch
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import RunSchedule

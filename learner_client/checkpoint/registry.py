@@ -80,6 +80,7 @@ class Registry:
     Attributes:
         can_save: whether files can hold the states. Peers need only the optimizer.
         objects: the further objects.
+        copies: finds the copies of the weights, which a checkpoint holds too.
         copier: must settle before the learner writes into the weights or the optimizer.
         saved_copies: the published copies of a checkpoint, from `restore` until `finish_restore`.
     """
@@ -100,7 +101,7 @@ class Registry:
         optimizers = () if self._optimizer is None else self._optimizer.optimizers
         self._optimizers = [x for each in optimizers for x in layers_of(each) if not wrapped_by(x)]
         self._is_partitioned = self._optimizer is not None and self._optimizer.is_partitioned
-        self._copies = WeightCopies(optimizers, weight_copies)
+        self.copies = WeightCopies(optimizers, weight_copies)
         self.objects = StatefulObjects(stateful or {}, position, self._optimizers, self._devices)
         self.saved_copies = SavedCopies()
         self.copier = StateCopier(optimizers, self._trained)
@@ -327,7 +328,7 @@ class Registry:
             for value in (slots.values() if isinstance(slots, Mapping) else ())
             if isinstance(value, torch.Tensor) and not is_encoded(value)
         }
-        self._copies.refresh()
+        self.copies.refresh()
         found: Tensors = {}
         for name, tensor in _live_tensors(self._model).items():
             if not isinstance(tensor, nn.Parameter):
@@ -335,7 +336,7 @@ class Registry:
                     found[name] = tensor
             # A restore takes the other weights from the ranks that have their master weights.
             elif (tensor.requires_grad or whole_name(name) in frozen) and is_source(tensor):
-                master, others = self._copies.of(tensor)
+                master, others = self.copies.of(tensor)
                 copies = others if master is None else [master, *others]
                 outside = (x for x in copies if x.data_ptr() not in in_optimizer)
                 found[name] = tensor

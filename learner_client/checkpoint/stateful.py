@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.checkpoint.outline import Tensors, flatten, json_from, json_tensor, unflatten
+from learner_client.checkpoint.schedulers import apply_rates, parts_of, plain_scheduler
 from learner_client.checkpoint.training_state import OBJECT_MARK
 from learner_client.data.position import DataPosition
 from learner_client.model.device_order import DeviceOrder
@@ -71,6 +72,7 @@ class StatefulObjects:
                 "stateful must map identifiers to objects with state_dict and load_state_dict, as "
                 'in stateful={"scaler": scaler}',
             )
+        given = {name: plain_scheduler(x) for name, x in given.items()}
         self._position = position
         self._devices = devices
         self.rates = RateCheck(optimizers)
@@ -253,7 +255,7 @@ class RateCheck:
         """Loads a scheduler's position, and scales its rates as the script's own have changed."""
         pairs = zip(self._groups(), self._given, self._saved.get("given", ()), strict=False)
         factors = {id(group): now / then for group, now, then in pairs if now is not None and then}
-        parts = _parts_of(scheduler)
+        parts = _with_parts(scheduler)
         peaks = [{k: getattr(x, k) for k in _PEAKS if hasattr(x, k)} for x in parts]
         scheduler.load_state_dict(state)
         groups = scheduler.optimizer.param_groups
@@ -296,16 +298,9 @@ def _number(rate: object) -> float | None:
     return float(rate) if isinstance(rate, int | float) else None
 
 
-def _parts_of(scheduler: LRScheduler) -> list[LRScheduler]:
-    return [scheduler, *(x for y in getattr(scheduler, "_schedulers", ()) for x in _parts_of(y))]
+def _with_parts(scheduler: LRScheduler) -> list[LRScheduler]:
+    return [scheduler, *(x for part in parts_of(scheduler) for x in _with_parts(part))]
 
 
 def _is_weight(owner: Stateful, key: str, tensor: torch.Tensor) -> bool:
     return "/" in key and (isinstance(owner, nn.Module) or hasattr(tensor, "to_local"))
-
-
-def apply_rates(scheduler: LRScheduler) -> None:
-    """Sets the optimizer's rates, from which most schedulers compute the next ones."""
-    for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
-        # A rate that is a tensor keeps its identity, for compiled and captured steps.
-        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from decoupled_diloco.config.fields import choice, same_as, settings_of
+from decoupled_diloco.config.fields import choice, same_as, setting, settings_of
 from decoupled_diloco.config.loading import ENV_PREFIX, load_settings
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.config.settings import ClientSettings
@@ -18,6 +18,9 @@ class ScriptSettings(ClientSettings):
     address: str = same_as(ClientSettings, "address", default="")
     recover: str = same_as(ClientSettings, "recover", default="params")
     frozen_weights: str = choice("", "auto, shared, fixed or local: see Learner")
+    tokens_per_sample: str = setting(
+        "", "for Lightning: a number, or the key of the tensor in a batch that holds its tokens"
+    )
 
     def frozen_mode(self, learner_id: str | None) -> str | None:
         """Returns the default of ``frozen_weights``, given the script's ``learner_id`` argument.

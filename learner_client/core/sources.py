@@ -82,6 +82,7 @@ class Offer:
         num_global_steps: the global steps over which the state was trained since it was fresh.
         age_syncs: the full synchronizations since it was saved; infinite until the join shows them.
         wait: the time that it still needs to arrive.
+        may_be_discarded: whether it may hold rounds that a restore of the run has undone.
     """
 
     source: Source
@@ -89,6 +90,7 @@ class Offer:
     num_global_steps: float = math.inf
     age_syncs: float = math.inf
     wait: Wait = field(default_factory=Wait)
+    may_be_discarded: bool = False
 
 
 class Choice(NamedTuple):
@@ -118,9 +120,7 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
     script, peer = found.get(Source.SCRIPT), found.get(Source.PEER)
     files = [found[source] for source in CHECKPOINTS if source in found]
     if script is not None:
-        files = [
-            x for x in files if x.source is not Source.OTHER and x.num_steps > script.num_steps
-        ]
+        files = [x for x in files if _beats_script(x, script)]
     if files:
         return _checkpoint_or_peer(files[0], peer, recover)
     if peer is not None:
@@ -129,6 +129,12 @@ def best_source(offers: Iterable[Offer], recover: str) -> Choice:
         return Choice(Source.SCRIPT, "no checkpoint has more steps, and no peer gave its state")
     why = "recover is params" if recover == "params" else "no checkpoint or peer has a state"
     return Choice(Source.FRESH, why)
+
+
+def _beats_script(file: Offer, script: Offer) -> bool:
+    if file.source is Source.OWN and script.may_be_discarded:
+        return True  # The learner's own checkpoint names its history.
+    return file.source is not Source.OTHER and file.num_steps > script.num_steps
 
 
 def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.unchanged import around, own_folder, splits_data, writable_folder
+from learner_client.private_names import has_names
 
 _trained: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
@@ -50,6 +51,10 @@ def attach_hugging_face(module: ModuleType) -> None:
             diloco.is_script_unchanged = True
             return train(trainer, *args, **kwargs)
 
+    without = "learners that save a model to the same folder do not take turns"
+    if not has_names(module, ["Trainer._save"], "transformers", without=without):
+        return
+
     @around(module.Trainer, "_save")
     def _(
         save: Callable[..., None],
@@ -79,7 +84,7 @@ def attach_lightning(package: ModuleType) -> None:
         name = package.__name__.partition(".")[0]
         callback = importlib.import_module(f"{__package__}.{name}").DilocoCallback
         # `Tuner` calls `fit` for a search, and then restores the weights.
-        is_search = any(isinstance(x, tuners) and x._early_exit for x in trainer.callbacks)
+        is_search = any(isinstance(x, tuners) and _only_searches(x) for x in trainer.callbacks)
         if is_search or any(isinstance(x, callback) for x in trainer.callbacks):
             return fit(trainer, model, *args, **kwargs)
         _check_one_model(model)
@@ -100,6 +105,11 @@ def attach_torchtitan(module: ModuleType) -> None:
         from learner_client.integrations.torchtitan import as_learner
 
         return as_learner(parse_args(*args, **kwargs))
+
+
+def _only_searches(finder: Any) -> bool:
+    without = "the search of a Tuner joins the run as if it were training"
+    return has_names(finder, ["_early_exit"], "lightning", without=without) and finder._early_exit
 
 
 def _separate(owner: type, argument: str, default: Callable[[], str | None] = lambda: None) -> None:

@@ -8,7 +8,7 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from types import TracebackType
 from typing import Any, ClassVar, Final, Self
 
@@ -22,17 +22,32 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from learner_client import Island, Learner, OptimizerState, wait_for_settings
+from learner_client.automatic.fine_tuning import FineTuning
+from learner_client.automatic.schedule_length import ScheduleLength
+from learner_client.automatic.trainer_stages import TrainerStages
+from learner_client.checkpoint.schedulers import plain_scheduler
 from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
+from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
+from learner_client.core.trainer_count import Count, Data, Start, begun, continued, role_of
 from learner_client.data.vocabulary import tokenizer_fingerprint
-from learner_client.integrations.count import Count, Start, continued
 from learner_client.integrations.feed import Feed
-from learner_client.integrations.schedule import FleetSchedule, Span
+from learner_client.integrations.schedule import (
+    FleetSchedule,
+    Span,
+    is_plateau,
+    load_plateau_state,
+    plateau_state,
+    rewind,
+    span_of,
+)
 from learner_client.integrations.trackers import Figures
 from learner_client.island.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
+from learner_client.services.spans import has_own_function, stated_span
+from learner_client.services.trainer_record import STAGE_ADVICE
 from learner_client.sync.local import local_settings
 
 _LOG = logging.getLogger(__name__)
@@ -67,7 +82,12 @@ class LearnerCallback:
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
         stretch_schedule: whether to stretch a finite learning-rate schedule to the run's length. If
-            False, the schedule keeps its length but still follows the fleet's progress.
+            False, the schedule keeps its length but still follows the fleet's progress. By
+            default it is stretched. True also declares that a function of the script's own, if it
+            decays up to the trainer's limit, ends there.
+        stage: the number of this trainer, from 0, if a script or a chain of jobs has several. After
+            a restart, an earlier one than the last that trained takes no step, that one continues,
+            and a later one counts from 0. By default, their data tells them apart.
         split_data: whether to train on this learner's share of the training data, which must then
             be the same for all learners. An epoch becomes one pass over the share.
         **options: other keyword arguments of ``Learner`` or ``Island``, with the same defaults from
@@ -96,12 +116,19 @@ class LearnerCallback:
         self,
         *,
         learner_id: str | None = None,
-        stretch_schedule: bool = True,
+        stretch_schedule: bool | None = None,
         split_data: bool = False,
+        stage: int | None = None,
         **options: Any,  # noqa: ANN401 - passed to Learner
     ) -> None:
+        if stage is not None and not (isinstance(stage, int) and stage >= 0):
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"stage is {stage!r}; give a whole number of at least 0"
+            )
         self._options: dict[str, Any] = {"learner_id": learner_id, **options}
-        self.stretch_schedule = stretch_schedule
+        self._stated_stage = stage
+        self._is_stretch_stated = stretch_schedule is not None
+        self.stretch_schedule = stretch_schedule is None or stretch_schedule
         self.split_data = split_data
         self.is_script_unchanged = False
         self.tokenizer: object = None
@@ -151,7 +178,8 @@ class LearnerCallback:
             model: the model with its wrappers, or a list of this rank's pipeline stages.
             optimizers: the torch optimizers whose state is kept. They are not hooked. A DeepSpeed
                 engine needs none.
-            is_resumed: whether the trainer has restored their state, which then stays.
+            is_resumed: whether the trainer has restored their state. It then stays, unless the run
+                was restored from a snapshot, and the learner finds a state of that history.
             data_parallel: as for ``Island``.
             placement: as for ``Island``. With it, a single process joins as an island too.
             **usual: arguments of ``Learner`` that suit this trainer. The constructor's arguments
@@ -181,6 +209,9 @@ class LearnerCallback:
         else:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
             learner = Learner(whole, **options)
+        self._inner_state = options.get("inner_state")
+        self._record = learner.trainer_record
+        self._record.declare_trainer()
         if is_resumed:
             learner.assume_restored()
         self.while_joined.enter_context(learner)
@@ -196,9 +227,14 @@ class LearnerCallback:
         self._max_steps = math.inf
         self._has_warned_of_limit = False
         self._followers: list[Callable[[float], None]] = []
-        self._recorded = self._read_count()
+        is_kept = (
+            "data_position" in self._record.options.behaviors or self._stated_stage is not None
+        )
+        self._recorded = self._record.read() if is_kept else None
+        self._is_run_restored = self._record.is_run_restored()
         self._count: Count | None = None
-        self._decays_at_limit = False
+        self._plateaus: list[Any] = []
+        self._follows_count = self._has_gone_back = False
         self._begin_schedule(is_own=self._branch_schedule == "own")
 
     @property
@@ -208,14 +244,12 @@ class LearnerCallback:
 
     def _begin_schedule(self, *, is_own: bool) -> None:
         self._has_own_schedule = is_own
-        self._global_step = self._progress.global_step
-        self._steps_of_fleet = self._global_step * self._round_steps
-        self._fit_run()
-        self._follow()
+        self._clock = ScheduleClock(1, self._round_steps, self._round_steps)
+        self._advance()
 
     @property
     def _progress(self) -> RunProgress:
-        progress = self.learner._view.progress
+        progress = self._record.progress
         return progress.since_branch() if self._has_own_schedule else progress
 
     def leave(self) -> None:
@@ -257,7 +291,7 @@ class LearnerCallback:
         is_complete |= self._count is not None and self._count.is_complete
         if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
             remedy = "raise max_steps or the length of the schedule"
-            self._warn(
+            self._record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
                 f"at its final rate; {OWN_SCHEDULE_ADVICE if self.learner.branch_step else remedy}",
@@ -289,16 +323,10 @@ class LearnerCallback:
         self._fit_run()
 
     def _fit_run(self) -> None:
-        """Renews ``run_steps``, so that the fleet's steps are the same share of it as its tokens.
-
-        Learners that hold the same update get the same estimate, and so the same learning rate.
-        """
+        """Renews ``run_steps``."""
         run = self.learner.settings
-        reached = self._global_step * self._round_steps
-        length = self._progress.last_step * self._round_steps
-        if run.total_tokens:
-            share = self._progress.share
-            length = reached / share if reached and share else run.total_tokens
+        reached = position_of(self._progress, round_steps=self._round_steps)
+        length = length_of_run(self._progress, self._round_steps, run.total_tokens)
         is_settled = not run.total_tokens or reached >= _SETTLING_SYNCS * run.sync_interval
         if length and is_settled and not self._has_warned_of_limit:
             self._warn_of_limit(length)
@@ -332,20 +360,55 @@ class LearnerCallback:
         if limit >= _FAR_FACTOR * length and math.log10(limit).is_integer():
             _LOG.warning(message)
         else:
-            self._warn(Reason.TRAINER_LENGTH, message)
+            self._record.warn(Reason.TRAINER_LENGTH, message)
 
-    def _warn(self, reason: Reason, message: str) -> None:
-        """Adds to the run's warnings. Only the call on rank 0 has an effect."""
-        if (session := self.learner._session) is not None:
-            session.warn(reason, message)
+    # -- a trainer's own schedulers --------------------------------------------------------
+
+    def _span_of(self, scheduler: LRScheduler, trainer_steps: int | None) -> Span | None:
+        """Returns the phases that the scheduler states, or that the script lets us infer."""
+        is_declared = self._is_stretch_stated and self.stretch_schedule
+        if is_declared or self._record.guess(ScheduleLength):
+            return span_of(scheduler, trainer_steps)
+        return stated_span(plain_scheduler(scheduler))
+
+    def _drive(self, scheduler: LRScheduler, span: Span | None, *, period: float = 1) -> None:
+        """Like `drive_scheduler`, and warns if the rates depend on a length that is not stated."""
+        ends_with_run = self.learner.settings.has_end and not self._ends_at_limit
+        is_open = not (self._is_stretch_stated or stated_span(scheduler))
+        if self._record.is_root and ends_with_run and is_open and has_own_function(scheduler):
+            remedy = (
+                "give the callback stretch_schedule=True if it ends at the limit, or else False"
+            )
+            if (guess := self._record.guess(ScheduleLength)) is None:
+                self._record.warn(
+                    Reason.SCHEDULE_NOT_FITTED,
+                    "the learning-rate function states no length, so it is not fitted to the run; "
+                    + remedy,
+                )
+            elif span is not None:
+                guess.on_stretched(span, remedy)
+        self.drive_scheduler(scheduler, span, period=period)
+
+    def _continue_plateaus(self, schedulers: Sequence[object], own: Count) -> None:
+        """Restores and records the schedulers that follow a metric. Drive the others first."""
+        self._plateaus = [x for x in schedulers if is_plateau(x)]
+        # A trainer saves after the evaluation, which the record of the same step precedes.
+        if self._count is not None and self._count.step != own.step:
+            for scheduler, state in zip(self._plateaus, self._count.plateaus, strict=False):
+                load_plateau_state(scheduler, state)
+        if self._plateaus:  # An evaluation may follow the last step before a stop.
+            self.while_joined.callback(self._write_count)
+
+    def _write_count(self) -> None:
+        if self._count is not None:
+            plateaus = [plateau_state(x) for x in self._plateaus]
+            self._record.write(replace(self._count, plateaus=plateaus))
 
     # -- a trainer's own count -------------------------------------------------------------
 
-    def _read_count(self) -> Count | None:
-        """Returns the count of the last trainer on this data shard. Only rank 0 records it."""
-        learner = self.learner
-        count = Count.read(learner._call("count", lambda _: learner._position.trainer))
-        return count and count.after(learner.local_step - count.local_step)
+    @property
+    def _stage(self) -> int:
+        return len(self._stages) if self._stated_stage is None else self._stated_stage
 
     def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
         """Continues a loader until the run is left. Arguments: ``Learner.resume_loader``."""
@@ -354,7 +417,14 @@ class LearnerCallback:
         return Feed(loader, batches)
 
     def _continue_count(
-        self, own: Count, feed: Feed | None, *, counts_epochs: bool, lengths: Sequence[float]
+        self,
+        own: Count,
+        feed: Feed | None,
+        *,
+        counts_epochs: bool,
+        lengths: Sequence[float],
+        schedulers: Sequence[LRScheduler] = (),
+        can_go_back: bool = True,
     ) -> Count:
         """Returns where the trainer goes on, and records its steps from there. All ranks call it.
 
@@ -363,62 +433,111 @@ class LearnerCallback:
             feed: its data, unless the script or the leases position that.
             counts_epochs: whether its limit follows from a number of epochs.
             lengths: the inner steps of each of its schedules that has an end.
+            schedulers: those that its checkpoint has moved.
+            can_go_back: whether it can continue before that checkpoint.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
-        learner, run = self.learner, self.learner.settings
+        learner, run, recorded = self.learner, self.learner.settings, self._recorded
         own = replace(
             own,
-            stage=len(self._stages),
+            stage=self._stage,
             first_limit=next(iter(self._stages), own.limit),
             branch_step=learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
-        self._decays_at_limit = any(is_fitted or x <= own.limit for x in lengths)
+        decays = any(is_fitted or x <= own.limit for x in lengths)
+        # A function that nothing examines may be written for the trainer's limit too.
+        is_unexamined = not (self._is_stretch_stated or self._record.guess(ScheduleLength))
+        self._follows_count = decays or (is_unexamined and any(map(has_own_function, schedulers)))
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
-            is_same_data=feed is None or feed.batches.is_resumed,
-            decays=self._decays_at_limit,
-            may_repeat=not self._decays_at_limit and (run.has_end or not self.is_script_unchanged),
-            branch_schedule=self._branch_schedule,
+            data=_data_of(feed),
+            is_stage_stated=self._stated_stage is not None,
+            may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
+            decays=decays,
+            may_repeat=not decays and (run.has_end or not self.is_script_unchanged),
             parent_steps=learner.branch_step * self._round_steps,
             fleet_steps=self.fleet_steps,
             run_steps=self.run_steps or math.inf,
         )
-        self._count = Count(**learner._call("count", lambda _: asdict(self._decide(start))))
+        self._count = count = self._record.decide(lambda: self._decide(start))
+        self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
+        if self._has_gone_back:
+            if not can_go_back:
+                raise self._discarded_checkpoint(own.step)
+            rewind(schedulers)
+            self._report_going_back(own.step, count.step)
         self._max_steps = own.limit or math.inf
-        self._begin_schedule(is_own=self._has_own_schedule or self._count.has_own_schedule)
-        return self._count
+        self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
+        return count
 
     def _decide(self, start: Start) -> Count:
         learner, own, recorded = self.learner, start.own, self._recorded
-        if recorded is None and learner.local_step and not (own.step or learner.finished):
-            # An earlier release has taken those steps, or a loop of another kind.
-            recorded = replace(own, branch_step=0).after(learner.local_step)
-        if recorded is not None and recorded.is_past(own):
-            count = replace(own.after(own.limit - own.step), is_complete=True)
+        stages = None if start.is_stage_stated else self._record.guess(TrainerStages)
+        if stages and not (recorded or own.step or learner.finished) and learner.local_step:
+            recorded = stages.count_without_record(start, learner.local_step)
+        if recorded is not None and recorded.branch_step == own.branch_step:
+            finding = role_of(recorded, start)
+            if stages is not None:
+                finding = stages.revise(recorded, start, finding)
+            if finding.doubt:
+                self._record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
+            count = continued(recorded, start, finding.role)
         else:
-            count = continued(recorded, start)
+            count = self._begin_count(recorded, start)
         if count.is_complete:
             _LOG.warning("the trainer has reached its limit before, and takes no further step")
         elif count.step > own.step:
-            _LOG.warning("the trainer continues at step %d, in epoch %d", count.step, count.epoch)
-        if recorded is None or recorded.stage != own.stage:
-            return count
-        if recorded.branch_step == own.branch_step:
-            if not (count.step or count.is_complete):
-                self._warn(
-                    Reason.TRAINER_LENGTH,
-                    f"the trainer had taken {recorded.step:,} steps, and counts from 0 again, "
-                    f"because {'it was complete' if recorded.is_complete else 'its data is new'}. "
-                    "To continue that count instead, resume from the trainer's checkpoint",
-                )
-        elif start.branch_schedule == "auto" and not (start.is_same_data or count.has_own_schedule):
-            self._warn(
+            _LOG.info("the trainer continues at step %d, in epoch %d", count.step, count.epoch)
+        return count
+
+    def _begin_count(self, of_parent: Count | None, start: Start) -> Count:
+        """Returns the count of a data shard's first trainer in this run."""
+        choice, is_own = self._branch_schedule, self._branch_schedule == "own"
+        if choice == "auto" and (guess := self._record.guess(FineTuning)):
+            is_own = guess.restarts_trainer(of_parent, start)
+        count = begun(of_parent, start, has_own_schedule=is_own)
+        has_new_data = of_parent and of_parent.stage == count.stage and not start.is_same_data
+        if has_new_data and choice == "auto" and not is_own:
+            self._record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
                 f"this branch has new data, but continues its parent's schedule, and the trainer "
                 f"is at step {count.step:,}; {OWN_SCHEDULE_ADVICE}",
             )
         return count
+
+    def _is_discarded(self, step: int) -> bool:
+        """Whether a checkpoint is further ahead of a restored run than lost reports explain."""
+        recorded = self._recorded
+        if recorded is None or recorded.stage != self._stage or not self._is_run_restored:
+            return False
+        return step > recorded.step + self.learner.settings.sync_interval
+
+    def _discarded_checkpoint(self, step: int) -> UsageError:
+        self.leave()
+        return UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the run was restored from a snapshot before the trainer's checkpoint of step "
+            f"{step:,}, from which this trainer cannot go back; start it without that checkpoint, "
+            "or move the checkpoint away",
+        )
+
+    def _report_going_back(self, own_step: int, step: int) -> None:
+        went_back = (
+            f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
+            f"not at its checkpoint's {own_step:,}"
+        )
+        if self.learner.status.state_source == "script" and self._is_discarded(own_step):
+            self._record.warn(
+                Reason.FRESH_STATE,
+                f"{went_back}. It keeps the optimizer state of the discarded steps, because no "
+                "snapshot, checkpoint or peer has another; start it without its checkpoint",
+            )
+        elif self._record.is_root:
+            _LOG.warning(went_back)
 
     def _end_stage(self) -> None:
         """Notes that the trainer has ended without an error, so a further one is no restart."""
@@ -462,7 +581,7 @@ class LearnerCallback:
                 local_step=learner.local_step + 1,
                 is_complete=is_last,
             )
-            learner._position.trainer = {} if learner._rank else asdict(self._count)
+            self._write_count()
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         # Reading `draining` would declare that the script can tell a stop from the end.
         is_over = learner.finished or learner.status.state is State.DRAINING
@@ -474,23 +593,24 @@ class LearnerCallback:
     def _advance(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
         global_step = self._progress.global_step
-        reached = global_step * self._round_steps
-        if global_step == self._global_step:
-            self._steps_of_fleet = min(self._steps_of_fleet + 1, reached + self._round_steps)
-        else:
-            self._global_step, self._steps_of_fleet = global_step, reached
+        if not self._clock.is_at(global_step):
             self._fit_run()
-        self._follow()
-
-    def _follow(self) -> None:
-        """Moves the schedules. By the fleet's steps, a delayed trainer would end at a rate of 0."""
-        self.fleet_steps: float = self._steps_of_fleet
+        self.fleet_steps: float = self._clock.read(global_step)
         count = self._count
-        is_by_count = self._ends_at_limit and self._decays_at_limit
+        # By the fleet's steps, a delayed trainer would end at a rate of 0.
+        is_by_count = self._ends_at_limit and self._follows_count
         if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
         for follow in self._followers:
             follow(self.fleet_steps)
+
+
+def _data_of(feed: Feed | None) -> Data:
+    if feed is None:
+        return Data.UNSEEN
+    if feed.batches.is_verified:
+        return Data.LATEST if feed.batches.is_latest else Data.EARLIER
+    return Data.COUNTED if feed.batches.is_resumed else Data.NEW
 
 
 def _has_several_ranks() -> bool:

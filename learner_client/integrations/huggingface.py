@@ -13,7 +13,6 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import parse_flag_from_env
 from torch import Tensor
 from torch.distributed.fsdp import FullyShardedDataParallel
@@ -21,16 +20,18 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island
+from learner_client.checkpoint.schedulers import plain_scheduler
+from learner_client.core.trainer_count import Count
 from learner_client.data.loaders import follows_local_step, length_of, swapped
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.count import Count
 from learner_client.integrations.huggingface_loop import TrainerLoop
 from learner_client.integrations.leasing import LeasedEpochs
 from learner_client.integrations.loading import ShardedStream
-from learner_client.integrations.schedule import Span, can_follow, span_of
+from learner_client.integrations.schedule import Span, can_follow
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.unchanged import wrapped
 from learner_client.model.deepspeed import inner_optimizer, is_engine
+from learner_client.private_names import has_names
 
 _LOG = logging.getLogger(__name__)
 
@@ -108,17 +109,15 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             self._take_leases(loader, args)
         else:
             self._take_shard(loader, has_own_order=is_stream or args.data_seed is not None)
-        scheduler = kwargs["lr_scheduler"]
-        if isinstance(scheduler, AcceleratedScheduler):  # DeepSpeed has created it, and steps it.
-            scheduler = scheduler.scheduler
-        span = span_of(scheduler, state.max_steps) if can_follow(scheduler) else None
+        scheduler = plain_scheduler(kwargs["lr_scheduler"])  # That of DeepSpeed is wrapped.
+        span = self._span_of(scheduler, state.max_steps) if can_follow(scheduler) else None
         if span is not None and 0 < args.warmup_steps < 1:
             # A fractional warm-up stretches with the schedule.
             span = dataclasses.replace(span, warmup=0)
-        control.should_training_stop |= self._continue(loader, span).is_complete
+        control.should_training_stop |= self._continue(loader, scheduler, span).is_complete
         self._tokens_seen = int(state.num_input_tokens_seen)
         if can_follow(scheduler):
-            self.drive_scheduler(scheduler, span)
+            self._drive(scheduler, span)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -240,7 +239,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         # The leases hold the position. Batches that the Trainer skipped would never be trained.
         self.while_joined.enter_context(swapped(args, ignore_data_skip=True))
 
-    def _continue(self, loader: Any, span: Span | None) -> Count:
+    def _continue(self, loader: Any, scheduler: Any, span: Span | None) -> Count:
         """Takes the Trainer and its data to where this data shard was."""
         trainer = _calling_trainer()
         args = trainer.args
@@ -257,18 +256,34 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                     start=start if own.step and self._recorded is None else None,
                 )
             self._until_first_step.enter_context(swapped(args, ignore_data_skip=True))
-            if own.batch:  # The Trainer would do this after its own skipping.
+            # The Trainer would do this after its own skipping.
+            without = "the random generators of the Trainer's checkpoint are not restored"
+            if own.batch and has_names(
+                trainer,
+                ["_load_rng_state"],
+                "transformers",
+                without=without,
+                warn=self._record.warn,
+            ):
                 checkpoint = _calling_variables().get("resume_from_checkpoint")
                 self._until_first_step.callback(trainer._load_rng_state, checkpoint)
-        lengths = [span.length] if span else []
         count = self._continue_count(
-            own, loop.feed, counts_epochs=args.max_steps < 0, lengths=lengths
+            own,
+            loop.feed,
+            counts_epochs=args.max_steps < 0,
+            lengths=[span.length] if span else [],
+            schedulers=[scheduler],
+            can_go_back=loop.can_add_epochs(own),
         )
+        self._continue_plateaus([scheduler], own)
         loop.move_to(count)
+        first_epoch = count.epoch if self._has_gone_back else own.epoch
+        if first_epoch < own.epoch:
+            self.while_joined.enter_context(loop.adding_epochs(own.epoch - first_epoch))
         if loop.feed is not None:
             # The Trainer's planned epochs must still hold all the steps that remain.
             num_done = min(
-                count.batch, (count.step - own.epoch * own.epoch_steps) * own.step_batches
+                count.batch, (count.step - first_epoch * own.epoch_steps) * own.step_batches
             )
             loop.feed.align(count, num_done=max(num_done, 0))
         return count

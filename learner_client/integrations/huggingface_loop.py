@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -11,8 +12,8 @@ from typing import Any
 import torch
 from accelerate.data_loader import DataLoaderDispatcher
 
+from learner_client.core.trainer_count import Count
 from learner_client.data import loaders
-from learner_client.integrations.count import Count
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.unchanged import wrapped
 
@@ -34,7 +35,7 @@ class TrainerLoop:
         self.num_parts = 1
         if type(loader) is DataLoaderDispatcher:
             self.source = None if trainer.args.process_index else self.source
-            if not (loader.split_batches or loader.submesh_tp):
+            if not (loader.split_batches or getattr(loader, "submesh_tp", None)):
                 self.num_parts = trainer.args.world_size
         self.feed: Feed | None = None
         self.num_tokens: int | torch.Tensor | None = None
@@ -65,6 +66,24 @@ class TrainerLoop:
         trainer._globalstep_last_logged = trainer._initial_global_step = count.step
         trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
         self._show_epoch(count)
+
+    def can_add_epochs(self, own: Count) -> bool:
+        """Whether `adding_epochs` works. It needs one that the Trainer has planned by itself."""
+        trainer = self._trainer
+        return own.epoch < trainer.state.num_train_epochs and hasattr(trainer, "_run_epoch")
+
+    def adding_epochs(self, num_epochs: int) -> contextlib.AbstractContextManager[None]:
+        """Makes the Trainer run epochs that it has left out because of its checkpoint."""
+        trainer, extra = self._trainer, iter(range(num_epochs))
+
+        def run_epochs(run_epoch: Callable[..., None], **arguments: Any) -> None:
+            run_epoch(**arguments)
+            while not trainer.control.should_training_stop and next(extra, None) is not None:
+                begin = trainer.callback_handler.on_epoch_begin
+                trainer.control = begin(trainer.args, trainer.state, trainer.control)
+                run_epoch(**arguments | {"resume_from_checkpoint": None})
+
+        return wrapped(trainer, "_run_epoch", run_epochs)
 
     def placed(self, count: Count) -> Count:
         """Returns a count with the place at the end of the current step."""

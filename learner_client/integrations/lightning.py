@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar
 
@@ -16,11 +16,11 @@ from lightning.pytorch.utilities.data import extract_batch_size
 
 from decoupled_diloco.errors import EXIT_TERMINATED, Reason, UsageError
 from learner_client import Island
+from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.count import Count
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.lightning_loop import FitLoop
-from learner_client.integrations.schedule import Span, can_follow, move, span_of
+from learner_client.integrations.schedule import Span, can_follow, move
 from learner_client.integrations.splitting import loader_of_share
 
 
@@ -39,7 +39,7 @@ class DilocoCallback(LearnerCallback, Callback):
     Args:
         learner_id: stable id of this learner. Defaults to ``DILOCO_LEARNER_ID``.
         count_tokens: returns the tokens in a batch, which set the learner's merge weight. The
-            default counts samples.
+            default counts samples, unless ``DILOCO_TOKENS_PER_SAMPLE`` is set.
         **options: see `LearnerCallback`.
     """
 
@@ -49,11 +49,11 @@ class DilocoCallback(LearnerCallback, Callback):
         self,
         *,
         learner_id: str | None = None,
-        count_tokens: Callable[[Any], int | torch.Tensor] = extract_batch_size,
+        count_tokens: Callable[[Any], int | torch.Tensor] | None = None,
         **options: Any,
     ) -> None:
         super().__init__(learner_id=learner_id, **options)
-        self._count_tokens = count_tokens
+        self._given_count = count_tokens
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Rejects strategies that keep the parameters outside the module.
@@ -81,33 +81,49 @@ class DilocoCallback(LearnerCallback, Callback):
             usual["data_parallel"] = place["rank"], place["num_replicas"]
         is_resumed = trainer.ckpt_path is not None
         self.join(trainer.model, trainer.optimizers, is_resumed=is_resumed, **usual)
-        self._loop = FitLoop(trainer)
+        self._count_tokens = self._given_count or self._default_count()
+        # In a restored run, the join may have found a better state than Lightning is about to load.
+        is_replaced = is_resumed and self.learner.status.state_source != "script"
+        inner_state = self._inner_state if is_replaced else None
+        self._restore_optimizers = inner_state and partial(
+            inner_state.restore, inner_state.capture()
+        )
+        self._loop = FitLoop(trainer, self._module("utilities").CombinedLoader, self._record.warn)
         if self.split_data:
             self._split_loaders_of(trainer)
         self._feed: Feed | None = None
         self._is_training = False
-        self.while_joined.enter_context(self._loop.controlled(partial(self._on_loader, trainer)))
+        if self._loop.is_known:
+            on_loader = partial(self._on_loader, trainer)
+            self.while_joined.enter_context(self._loop.controlled(on_loader))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Continues the count and the data, and takes control of the restored schedulers."""
         if trainer.ckpt_path is not None and trainer.strategy.restore_checkpoint_after_setup:
             self.learner.adopt_published()  # The checkpoint was loaded after the join.
+        if self._restore_optimizers is not None:
+            self._restore_optimizers()
+            self._restore_optimizers = None
         own = self._loop.count()
-        schedules = list(_schedules_of(trainer, own))
-        self._continue(
-            trainer, own, [span.length * period for _, span, period in schedules if span]
-        )
+        schedules = list(self._schedules_of(trainer, own))
+        if self._loop.is_known:
+            lengths = [span.length * period for _, span, period in schedules if span]
+            self._continue(trainer, own, lengths)
+        else:
+            self.limit_run(own.limit or math.inf)
+        self._is_training = True
         for config, span, period in schedules:
             if config.interval == "step":
-                self.drive_scheduler(config.scheduler, span, period=period)
+                self._drive(config.scheduler, span, period=period)
             elif self.run_steps and self.stretch_schedule and span and span.length:
                 # Epochs differ between learners and may never end, so divide the run evenly.
                 even = Span(span.length)
-                self.drive_scheduler(config.scheduler, even, period=self.run_steps / span.length)
-            elif trainer.current_epoch > own.epoch:
+                self._drive(config.scheduler, even, period=self.run_steps / span.length)
+            elif trainer.current_epoch > own.epoch or self._has_gone_back:
                 move(config.scheduler, trainer.current_epoch // config.frequency)
+        self._continue_plateaus(_schedulers_of(trainer), own)
         if self.is_script_unchanged and trainer.max_epochs == -1 and not self.run_steps:
-            self._warn(
+            self._record.warn(
                 Reason.TRAINER_LENGTH,
                 "neither the trainer nor the run has a length, so it trains until it is stopped; "
                 "set max_steps, max_epochs or the run's total_tokens",
@@ -159,7 +175,10 @@ class DilocoCallback(LearnerCallback, Callback):
 
         Raises:
             SIGTERMException: after a SIGTERM in the last batch, which Lightning would swallow.
+            UsageError: ``CONFIG_CONFLICT`` if a checkpoint that the run has discarded was the last.
         """
+        if not self._is_training and self._is_discarded(step := self._loop.num_steps):
+            raise self._discarded_checkpoint(step)
         self._end_stage()
         self.leave()
         if trainer.received_sigterm:
@@ -179,6 +198,20 @@ class DilocoCallback(LearnerCallback, Callback):
     def _module(self, name: str) -> Any:
         """Returns a module of the package that the trainer comes from."""
         return importlib.import_module(f"{self._package}.{name}")
+
+    def _default_count(self) -> Callable[[Any], int | torch.Tensor]:
+        """Returns the count that the variable declares, or else that of the samples."""
+        if declared := self._record.options.client.tokens_per_sample.strip():
+            return partial(_tokens_in, declared)
+        if total := self.learner.settings.total_tokens:
+            self._record.warn(
+                Reason.TOKENS_NOT_COUNTED,
+                f"the callback counts samples as tokens, so the run ends after {total:,} samples; "
+                "set DILOCO_TOKENS_PER_SAMPLE to their length, or to the key of a batch that holds "
+                "the tokens, such as input_ids, or give the callback count_tokens",
+            )
+        count: Callable[[Any], int] = extract_batch_size
+        return count
 
     def _split_loaders_of(self, trainer: Trainer) -> None:
         """Splits each training loader last, because Lightning rebuilds it for several ranks."""
@@ -200,7 +233,7 @@ class DilocoCallback(LearnerCallback, Callback):
         self.while_joined.callback(delattr, strategy, "process_dataloader")
         self._loop.drop_loader()  # `estimated_stepping_batches` may have created it already.
 
-    def _continue(self, trainer: Trainer, own: Count, lengths: list[float]) -> None:
+    def _continue(self, trainer: Trainer, own: Count, lengths: Sequence[float]) -> None:
         """Takes the trainer and its data to where this data shard was."""
         loop, recorded = self._loop, self._recorded
         is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
@@ -209,14 +242,21 @@ class DilocoCallback(LearnerCallback, Callback):
             loop.restore_dataset_epoch(recorded)
         if not is_reloaded:
             self._feed_loop(trainer, is_anew=recorded is None and own.step > 0)
-        count = self._continue_count(own, self._feed, counts_epochs=counts_epochs, lengths=lengths)
+        count = self._continue_count(
+            own,
+            self._feed,
+            counts_epochs=counts_epochs,
+            lengths=lengths,
+            schedulers=_schedulers_of(trainer),
+            can_go_back=not loop.has_restored_loader,
+        )
         if loop.has_restored_loader and count.step > own.step:
-            self._warn(
+            self._record.warn(
                 Reason.DATA_REPLAYED,
                 f"Lightning's checkpoint has set the loader back by {count.step - own.step} steps, "
                 "whose data is trained again; save more often, or start without ckpt_path",
             )
-        if count.totals or count.step > own.step:  # Otherwise the place is the trainer's own.
+        if count.totals or count.step != own.step:  # Otherwise the place is the trainer's own.
             loop.move_to(count)
         if count.is_complete:
             _stop(trainer)
@@ -226,7 +266,6 @@ class DilocoCallback(LearnerCallback, Callback):
             self._feed_loop(trainer, is_anew=not count.batch)
         if self._feed is not None and (count.batch or not is_reloaded):
             self._feed.align(count, num_done=count.batch)
-        self._is_training = True
 
     def _on_loader(self, trainer: Trainer) -> None:
         if self._is_training:
@@ -264,19 +303,38 @@ class DilocoCallback(LearnerCallback, Callback):
         self._num_samples: int = 0
         self._losses: list[torch.Tensor] = []
 
+    def _schedules_of(
+        self, trainer: Trainer, plan: Count
+    ) -> Iterator[tuple[Any, Span | None, int]]:
+        """Yields the config, phases and inner steps per step of each scheduler without a metric."""
+        for config in trainer.lr_scheduler_configs:
+            if config.reduce_on_plateau or not can_follow(config.scheduler):
+                continue
+            if config.interval == "step":
+                # The frequency counts batches, but Lightning checks it only on optimizer steps.
+                period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
+                yield config, self._span_of(config.scheduler, plan.limit // period or None), period
+            else:
+                period = config.frequency * plan.epoch_steps
+                yield config, self._span_of(config.scheduler, trainer.max_epochs), period
 
-def _schedules_of(trainer: Trainer, plan: Count) -> Iterator[tuple[Any, Span | None, int]]:
-    """Yields the config, phases and inner steps per step of each scheduler without a metric."""
-    for config in trainer.lr_scheduler_configs:
-        if config.reduce_on_plateau or not can_follow(config.scheduler):
-            continue
-        if config.interval == "step":
-            # The frequency counts batches, but Lightning checks it only on optimizer steps.
-            period = math.lcm(config.frequency, plan.step_batches) // plan.step_batches
-            yield config, span_of(config.scheduler, plan.limit // period or None), period
-        else:
-            period = config.frequency * plan.epoch_steps
-            yield config, span_of(config.scheduler, trainer.max_epochs), period
+
+def _schedulers_of(trainer: Trainer) -> list[Any]:
+    return [config.scheduler for config in trainer.lr_scheduler_configs]
+
+
+def _tokens_in(declared: str, batch: Any) -> int:
+    """Counts a batch by the value of ``DILOCO_TOKENS_PER_SAMPLE``."""
+    if declared.isdecimal() and int(declared):
+        return int(declared) * int(extract_batch_size(batch))
+    keys = list(batch) if isinstance(batch, Mapping) else []
+    if declared in keys and isinstance(batch[declared], torch.Tensor):
+        return int(batch[declared].numel())
+    raise UsageError(
+        Reason.CONFIG_INVALID,
+        f"DILOCO_TOKENS_PER_SAMPLE is {declared!r}; give a whole number of at least 1"
+        + (f", or the key of a tensor among {', '.join(map(str, keys))}" if keys else ""),
+    )
 
 
 def _is_at_limit(trainer: Trainer) -> bool:

@@ -8,22 +8,55 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Final
 
+from learner_client.core.trainer_count import Count
 from learner_client.data import loaders
-from learner_client.integrations.count import Count
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.unchanged import wrapped
+from learner_client.private_names import Warn, has_names
+
+_NAMES: Final = (
+    "CombinedLoader._flattened",
+    "fit_loop._combined_loader",
+    "fit_loop._combined_loader_states_to_load",
+    "fit_loop._data_fetcher",
+    "fit_loop._load_combined_loader_states",
+    "fit_loop._restarting",
+    "fit_loop.epoch_progress.increment_by",
+    "fit_loop.reset_restart_stage",
+    "fit_loop.setup_data",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step",
+    "fit_loop.epoch_loop.batch_progress.current.increment_by",
+    "fit_loop.epoch_loop.manual_optimization.optim_step_progress",
+    "fit_loop.epoch_loop.on_run_start",
+    "fit_loop.epoch_loop.reset_restart_stage",
+    "fit_loop.epoch_loop.val_loop.reset_restart_stage",
+)
+"""What `FitLoop` needs beyond Lightning's public interface."""
 
 
 class FitLoop:
     """The fit loop of one trainer.
 
+    Args:
+        trainer: the trainer.
+        combine: the ``CombinedLoader`` of its package.
+        warn: raises a warning in the run.
+
     Attributes:
+        is_known: whether this release of Lightning lets the loop be moved. If not, only `count`,
+            `num_steps` and `drop_loader` work.
         has_restored_loader: whether Lightning's checkpoint has given a loader its state.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, combine: Callable[[Any], object], warn: Warn) -> None:
+        owners = SimpleNamespace(fit_loop=trainer.fit_loop, CombinedLoader=combine([range(1)]))
+        without = "a restarted trainer continues its steps and data only from its own checkpoint"
+        self.is_known = has_names(owners, _NAMES, "lightning", without=without, warn=warn)
         self._trainer = trainer
         self._fit = trainer.fit_loop
         self._epoch = trainer.fit_loop.epoch_loop
@@ -103,13 +136,17 @@ class FitLoop:
 
     # -- counters --------------------------------------------------------------------------
 
+    @property
+    def num_steps(self) -> int:
+        """The inner steps so far. Lightning counts the steps of each optimizer."""
+        return int(self._trainer.global_step) // max(len(self._trainer.optimizers), 1)
+
     def count(self) -> Count:
         """Returns the loop's plan and place before its first batch."""
         trainer = self._trainer
         limit, length = trainer.estimated_stepping_batches, trainer.num_training_batches
         return Count(
-            # Lightning counts the steps of each optimizer.
-            step=trainer.global_step // max(len(trainer.optimizers), 1),
+            step=self.num_steps,
             epoch=trainer.current_epoch,
             limit=int(limit) if 0 < limit < math.inf else 0,
             epoch_batches=int(length) if length < math.inf else 0,

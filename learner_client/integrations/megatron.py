@@ -54,7 +54,7 @@ class MegatronCallback(LearnerCallback):
             scheduler: it then follows the fleet's progress, whether or not the loop steps it.
             increment: what one step adds to the scheduler. In Megatron-LM, the global batch size.
             is_resumed: whether to keep the optimizer state that the script has loaded, even if a
-                peer or the island's own checkpoint has a newer one.
+                peer or the island's own checkpoint has a newer one. See `join` for a restored run.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` before joining, naming what cannot be served.

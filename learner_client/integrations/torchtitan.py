@@ -29,9 +29,9 @@ from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.core.trainer_count import Count
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.count import Count
-from learner_client.integrations.schedule import can_follow, span_of
+from learner_client.integrations.schedule import can_follow
 from learner_client.integrations.splitting import share_of
 from learner_client.integrations.unchanged import around, own_folder, splits_data
 
@@ -163,7 +163,8 @@ class _Membership(LearnerCallback):
         per_step = accumulated * trainer.num_pipeline_parallel_microbatches
         self._replace_loader(per_step)
         position = 0
-        if trainer.step and _LOADER not in trainer.config.checkpoint.exclude_from_loading:
+        is_usable = 0 < trainer.step <= step  # A restored run may be behind the checkpoint.
+        if is_usable and _LOADER not in trainer.config.checkpoint.exclude_from_loading:
             try:
                 with self._loading(lambda name: name == _LOADER):
                     load()
@@ -217,7 +218,7 @@ class _Membership(LearnerCallback):
         """Fits the schedule to the run, whose end replaces ``training.steps`` if it has one."""
         training = self._trainer.config.training
         for scheduler in filter(can_follow, self._trainer.lr_schedulers):
-            self.drive_scheduler(scheduler, span_of(scheduler, training.steps))
+            self._drive(scheduler, self._span_of(scheduler, training.steps))
         if self.learner.settings.has_end:
             tokens = self.learner.settings.total_tokens
             length = f"{tokens:,} tokens" if tokens else f"about {self.run_steps:.0f} steps"

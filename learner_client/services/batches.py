@@ -78,6 +78,11 @@ class Batches(Generator[T, None, None]):
         return self._reader.match is not None and not self._reader.match.doubt
 
     @property
+    def is_latest(self) -> bool:
+        """Whether it continues data that fed the last recorded step, and not an earlier stage."""
+        return self._reader.mark is not None and self._reader.mark.fewest_per_step is not None
+
+    @property
     def num_ahead(self) -> int:
         """Batches that are fetched but not trained. A prefetching loop sets it before a step."""
         return self._reader.num_ahead

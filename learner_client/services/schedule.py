@@ -5,18 +5,36 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, SupportsFloat
+from typing import Any, Final, Protocol, SupportsFloat
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
-from learner_client.checkpoint.stateful import apply_rates
-from learner_client.services.spans import is_spent, span_of
+from learner_client.checkpoint.schedulers import apply_rates, plain_scheduler
+from learner_client.core.schedule import Span, position_of
+from learner_client.services.spans import stated_span
 
 _BRANCH_MARK: Final = "diloco_branch_step"
 """An attribute that is saved with a scheduler, and tells a branch's state from its parent's."""
+
+
+class LengthGuess(Protocol):
+    """Infers the length of a schedule that states none."""
+
+    def span_of(self, scheduler: LRScheduler) -> Span | None:
+        """Returns the phases of a schedule, or None if it seems to have no end."""
+
+    def on_stretched(self, span: Span, remedy: str) -> None:
+        """Is called when inferred phases change the rates."""
+
+
+class BranchGuess(Protocol):
+    """Decides where the schedule of a branch begins, unless the run says so."""
+
+    def restarts_scheduler(self, scheduler: LRScheduler, step: int) -> bool:
+        """Whether a scheduler that the parent has left at a step begins again."""
 
 
 class GlobalSchedule:
@@ -25,6 +43,10 @@ class GlobalSchedule:
     Args:
         scheduler: one or several, which all stand at the same step.
         num_steps: see ``scheduler_steps`` of ``Learner``.
+
+    Attributes:
+        lengths: set by a guess, before `fit`.
+        branches: likewise.
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a scheduler that is not a function of a step count,
@@ -35,7 +57,9 @@ class GlobalSchedule:
         self, scheduler: LRScheduler | Sequence[LRScheduler] | None, num_steps: int | None = None
     ) -> None:
         given = scheduler if isinstance(scheduler, Sequence) else [scheduler]
-        self._schedulers = [each for each in given if each is not None]
+        self._schedulers = [plain_scheduler(each) for each in given if each is not None]
+        self.lengths: LengthGuess | None = None
+        self.branches: BranchGuess | None = None
         self._left_at: list[int] | None = None
         self._step = 0
         self._first_states: list[tuple[LRScheduler, dict[str, Any]]] = []
@@ -58,7 +82,8 @@ class GlobalSchedule:
 
     def watch(self, stateful: Iterable[object]) -> None:
         """Keeps the states of the schedulers among objects that a checkpoint may overwrite."""
-        self._created = [(x, x.state_dict()) for x in stateful if isinstance(x, LRScheduler)]
+        plain = map(plain_scheduler, stateful)
+        self._created = [(x, x.state_dict()) for x in plain if isinstance(x, LRScheduler)]
 
     def fit(self, run: RunSettings, progress: RunProgress) -> str:
         """Decides where the schedule begins. Returns and raises as `_check_tokens`."""
@@ -71,16 +96,22 @@ class GlobalSchedule:
             return ""
         at_branch = progress._replace(global_step=first, num_tokens=progress.branch_tokens)
         step = self.step_at(at_branch)
-        self._is_own = choice == "own" or any(is_spent(x, step) for x in self._schedulers)
+        self._is_own = choice == "own" or any(self._restarts(x, step) for x in self._schedulers)
+        has_ended = not self._is_own and 0 < (self._stated_steps or 0) <= step
         for scheduler, created in self._created:
             is_parents = getattr(scheduler, _BRANCH_MARK, 0) != first
-            if is_parents and (self._is_own or is_spent(scheduler, scheduler.last_epoch)):
+            if is_parents and (self._is_own or self._restarts(scheduler, scheduler.last_epoch)):
                 scheduler.load_state_dict(dict(created))
                 apply_rates(scheduler)
+            elif is_parents and (span := stated_span(scheduler)):
+                has_ended |= 0 < span.length <= scheduler.last_epoch
             setattr(scheduler, _BRANCH_MARK, first)
-        if not self._is_own and 0 < (self._stated_steps or 0) <= step:
+        if has_ended:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
         return ""
+
+    def _restarts(self, scheduler: LRScheduler, step: int) -> bool:
+        return self.branches is not None and self.branches.restarts_scheduler(scheduler, step)
 
     def part_of(self, progress: RunProgress) -> RunProgress:
         """Returns the part of a run's progress that the schedule covers."""
@@ -88,6 +119,7 @@ class GlobalSchedule:
 
     @functools.cached_property
     def _stated_steps(self) -> int | None:
+        span_of = stated_span if self.lengths is None else self.lengths.span_of
         spans = filter(None, map(span_of, self._schedulers))
         return max((span.length for span in spans), default=None)
 
@@ -111,15 +143,16 @@ class GlobalSchedule:
                 "run with total_tokens; give it any length, such as 10000, which is then spread "
                 "over the run"
             )
+        if self.lengths is not None and not any(map(stated_span, self._schedulers)):
+            remedy = "to declare its length, pass scheduler_steps"
+            self.lengths.on_stretched(Span(self._stated_steps), remedy)
         return ""
 
     def step_at(self, progress: RunProgress) -> int:
         """Returns the schedulers' step for a position in the run."""
-        if progress.total_tokens and (num_steps := self._num_steps or self._stated_steps):
-            return progress.step_of(num_steps)
-        if progress.last_step and self._num_steps:
-            return progress.step_of(self._num_steps)
-        return progress.global_step
+        # In a run of global steps, the script has chosen the scheduler's length to fit them.
+        length = self._num_steps or (progress.total_tokens and self._stated_steps)
+        return int(position_of(progress, length=length or 0))
 
     def follow(self, target: int) -> None:
         """Moves the schedulers to a step, but never before their position at the join.

@@ -1,40 +1,35 @@
-"""Reads the length and the phases of a schedule from its learning-rate scheduler."""
+"""Reads the length and the phases of a schedule from the arguments of its scheduler."""
 
 from __future__ import annotations
 
-import bisect
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
-_NEGLIGIBLE: Final = 1e-3
-"""Of the peak rate. A schedule that ends above this share may be meant to stay there."""
+from learner_client.checkpoint.schedulers import parts_of
+from learner_client.core.schedule import Span
+
+_LIBRARIES: Final = ("transformers", "torchtitan")
+"""Their functions keep the arguments with which the script has created the schedule."""
+
+Factor = Callable[[int], float]
+"""The function of a ``LambdaLR``."""
+
+InferSpan = Callable[[Factor, int | None], Span | None]
+"""Takes a function of the script's own, and its steps within the trainer's limit, if any."""
 
 
-@dataclass(frozen=True, slots=True)
-class Span:
-    """The phases of a finite schedule, in scheduler steps.
-
-    Attributes:
-        length: the step at which the final rate is reached.
-        warmup: length of the warm-up.
-        cooldown: length of a final decay that follows a constant phase.
-    """
-
-    length: int
-    warmup: int = 0
-    cooldown: int = 0
-
-
-def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
+def stated_span(
+    scheduler: LRScheduler, trainer_steps: int | None = None, infer: InferSpan | None = None
+) -> Span | None:
     """Returns the phases of a schedule, or None if it is endless or its end is unknown.
 
     Args:
         scheduler: a scheduler that is a function of a step count.
-        trainer_steps: the scheduler's steps within the trainer's own limit, if it has one.
+        trainer_steps: the scheduler's steps within the trainer's own limit. Only for ``infer``.
+        infer: gives the phases of a function that states none.
     """
     if is_deepspeeds(scheduler) and hasattr(scheduler, "total_num_steps"):
         return Span(scheduler.total_num_steps, getattr(scheduler, "warmup_num_steps", 0))
@@ -48,22 +43,31 @@ def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | 
         case schedulers.LinearLR() if scheduler.end_factor < scheduler.start_factor:
             return Span(scheduler.total_iters)
         case schedulers.LambdaLR():
-            spans = (_span_of_function(each, trainer_steps) for each in scheduler.lr_lambdas)
+            spans = (_span_of_function(x, trainer_steps, infer) for x in scheduler.lr_lambdas)
             return next(filter(None, spans), None)
-        case schedulers.SequentialLR():
-            return _span_of_sequence(scheduler, trainer_steps)
+        case schedulers.SequentialLR() if parts_of(scheduler):
+            return _span_of_sequence(scheduler, trainer_steps, infer)
         case schedulers.ChainedScheduler():
-            parts = [(x, span_of(x, trainer_steps)) for x in scheduler._schedulers]
+            parts = [(x, stated_span(x, trainer_steps, infer)) for x in parts_of(scheduler)]
             lengths = [span.length for _, span in parts if span is not None]
             warmups = [getattr(x, "total_iters", 0) for x, span in parts if span is None]
             return Span(max(lengths), max(warmups, default=0)) if lengths else None
     return None
 
 
-def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | None) -> Span | None:
+def _span_of_function(
+    factor: Factor, trainer_steps: int | None, infer: InferSpan | None
+) -> Span | None:
+    stated = span_in_keywords(factor) if _is_of_library(factor) else None
+    return infer(factor, trainer_steps) if infer and not stated else stated
+
+
+def _span_of_sequence(
+    sequence: schedulers.SequentialLR, trainer_steps: int | None, infer: InferSpan | None
+) -> Span | None:
     starts = [0, *sequence._milestones]
     rest = None if trainer_steps is None else trainer_steps - starts[-1]
-    last = span_of(sequence._schedulers[-1], rest)
+    last = stated_span(sequence._schedulers[-1], rest, infer)
     if last is None or len(starts) == 1:
         return last
     length = starts[-1] + last.length
@@ -75,8 +79,8 @@ def _span_of_sequence(sequence: schedulers.SequentialLR, trainer_steps: int | No
     return Span(length, starts[1], last.length)
 
 
-def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None) -> Span | None:
-    # The schedules of transformers are partial functions, whose keywords hold the lengths.
+def span_in_keywords(factor: Factor) -> Span | None:
+    """Reads the lengths that transformers and torchtitan bind to their partial functions."""
     known = getattr(factor, "keywords", {})
     warmup = known.get("num_warmup_steps", 0)
     if "num_training_steps" in known:
@@ -88,35 +92,21 @@ def _span_of_function(factor: Callable[[int], float], trainer_steps: int | None)
         # torchtitan's decay is a ratio of the whole, so it stretches with the constant phase.
         warmup = known["warmup_steps"]
         return Span(warmup + known["stable_steps"] + known["decay_steps"] - 1, warmup)
-    if trainer_steps is None or trainer_steps < 1:
-        return None
-    # Assume that any other function ends at the trainer's limit if it is still high halfway there
-    # and has decayed at the limit. This excludes shorter schedules and inverse square roots.
-    end = trainer_steps - 1
-    early, middle, late, last = (factor(int(share * end)) for share in (0.1, 0.5, 0.75, 1.0))
-    if not (0.2 * early <= middle >= late >= last and last < 0.5 * middle):
-        return None
-    peak = bisect.bisect(range(end // 2), False, key=lambda x: factor(x + 1) <= factor(x))
-    return Span(end, peak)
+    return None
 
 
-def is_spent(scheduler: LRScheduler, step: int) -> bool:
-    """Whether a schedule has decayed to nothing by a step, so that it cannot be meant to go on."""
-    if (span := span_of(scheduler)) is not None and step < span.length:
-        return False
-    match scheduler:
-        case schedulers.CosineAnnealingLR():
-            return bool(scheduler.eta_min <= _NEGLIGIBLE * max(scheduler.base_lrs))
-        case schedulers.LinearLR():
-            return scheduler.end_factor <= _NEGLIGIBLE
-        case schedulers.LambdaLR() if span is not None:
-            return all(factor(span.length) <= _NEGLIGIBLE for factor in scheduler.lr_lambdas)
-        case schedulers.LambdaLR():  # A second warm-up would have left 0 after one step.
-            return all(factor(x) <= 0 for x in (step, step + 1) for factor in scheduler.lr_lambdas)
-        case schedulers.SequentialLR():
-            rest = step - max(scheduler._milestones, default=0)
-            return rest > 0 and is_spent(scheduler._schedulers[-1], rest)
-    return isinstance(scheduler, schedulers.OneCycleLR | schedulers.PolynomialLR)
+def _is_of_library(factor: Factor) -> bool:
+    module = getattr(getattr(factor, "func", factor), "__module__", None) or ""
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def has_own_function(scheduler: LRScheduler) -> bool:
+    """Whether a schedule ends in a function of the script, which shows no length."""
+    if isinstance(scheduler, schedulers.LambdaLR):
+        return not all(map(_is_of_library, scheduler.lr_lambdas))
+    parts = parts_of(scheduler)
+    is_sequence = isinstance(scheduler, schedulers.SequentialLR)
+    return any(map(has_own_function, parts[-1:] if is_sequence else parts))
 
 
 def is_deepspeeds(scheduler: object) -> bool:

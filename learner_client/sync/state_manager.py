@@ -138,6 +138,8 @@ class StateManager:
         self._reported: set[str] = set()
         self._last_step: int | None = None
         self._is_void = False
+        self._is_trainers = False
+        self._trainers_state: Offer | None = None
         self._is_memory_checked = False
 
     @property
@@ -157,6 +159,13 @@ class StateManager:
         if saved is not None:
             self._resume(saved)
 
+    def declare_trainer(self) -> None:
+        """Records that any state in the optimizer is from a trainer's checkpoint.
+
+        A trainer resumes from its newest one, which knows nothing of a restore of the run.
+        """
+        self._is_trainers = True
+
     def restore(self, run: RunFacts, *, waited_s: float = math.inf) -> None:
         """Restores the best file of this run, if there is one. It blocks.
 
@@ -168,6 +177,8 @@ class StateManager:
             DilocoError: ``UNAVAILABLE`` if the caller should try again, or an error of
                 ``resume_from``.
         """
+        if self._is_trainers and run.origin and run.origin.restored_snapshot:
+            self._doubt_trainer()
         if (finder := self._finder) is None:
             return
         snapshots = self._exchange.snapshots
@@ -188,6 +199,15 @@ class StateManager:
         is_scripts = self._best().source in (Source.DECLARED, Source.SCRIPT)
         if is_scripts and run.origin and run.fingerprint and not (self.saved and self.saved.copies):
             self._read_published(finder, run.origin)
+
+    def _doubt_trainer(self) -> None:
+        """Ranks a trainer's state below those that are known to be of the run's history."""
+        if self._registry is None or self._held not in (None, Offer(Source.DECLARED)):
+            return
+        # Lightning loads the state that it has declared only after the join.
+        if (num_steps := math.inf if self._held else self._registry.num_steps) is not None:
+            self._trainers_state = Offer(Source.SCRIPT, num_steps, may_be_discarded=True)
+            self._held = None
 
     def saved_copy(self, fragment: Fragment) -> Published | None:
         """Returns a fragment's published copy from the file that `restore` read. It blocks."""
@@ -239,6 +259,8 @@ class StateManager:
             if published:
                 age_syncs = max(_newest(published) - _newest(self._versions), 0) / len(published)
             offers += (replace(self._held, age_syncs=age_syncs),)
+        elif self._trainers_state is not None:
+            offers += (self._trainers_state,)
         elif self._registry is not None and (num_steps := self._registry.num_steps) is not None:
             offers += (Offer(Source.SCRIPT, num_steps),)
         return best_source(offers, self._options.recover)
@@ -324,7 +346,7 @@ class StateManager:
             return
         assert self._exchange.grant is not None, "joined"
         finder, origin = self._finder, self._exchange.grant.origin
-        if finder is not None and self._held != Offer(Source.DECLARED):
+        if finder is not None and (self._is_trainers or self._held != Offer(Source.DECLARED)):
             if self._going_back is None:
                 pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
                 directory = self._exchange.snapshots.directory

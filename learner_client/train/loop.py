@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 
 import torch
@@ -13,6 +13,7 @@ from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
 from learner_client.config.settings import LearnerSettings
+from learner_client.core.schedule import ScheduleClock
 from learner_client.integrations.trackers import Trackers, check_trackers
 from learner_client.learner import Learner
 from learner_client.model.inner_state import OptimizerState
@@ -31,40 +32,6 @@ logger = logging.getLogger(__name__)
 
 Batch = tuple[torch.Tensor, torch.Tensor]
 """Inputs and targets, see ``data.batch_of``. Each target counts as a token, so an image as one."""
-
-
-class ScheduleClock:
-    """The latest known global step, interpolated by local steps.
-
-    Args:
-        per_step: global steps per inner step, P / H.
-        limit: maximum steps to interpolate, so that a disconnected learner does not run ahead.
-    """
-
-    def __init__(self, per_step: float, limit: float) -> None:
-        self._per_step = per_step
-        self._limit = limit
-        self._last_seen = -1
-        self._steps = 0
-
-    def state(self) -> dict[str, int]:
-        """Returns the clock's state as integers."""
-        return {"clock_heard": self._last_seen + 1, "clock_steps": self._steps}
-
-    def restore(self, state: Mapping[str, int]) -> None:
-        """Restores the result of ``state``. Missing keys restart the clock."""
-        self._last_seen = state.get("clock_heard", 0) - 1
-        self._steps = max(state.get("clock_steps", 0), 0)
-
-    state_dict, load_state_dict = state, restore
-
-    def read(self, global_step: int) -> float:
-        """Returns the estimate for the inner step that begins; call once per inner step."""
-        if global_step != self._last_seen:
-            self._last_seen, self._steps = global_step, 0
-        estimate = global_step + min(self._steps * self._per_step, self._limit)
-        self._steps += 1
-        return estimate
 
 
 class Trainer:

@@ -18,9 +18,13 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
+from diloco_fleet.admin.operator_client import OperatorClient
 from examples.common import synchronizer
+from learner_client import wait_for_settings
 from learner_client.integrations import huggingface, lightning
 from synchronizer_server.node.branch import branch_stores
+from synchronizer_server.node.restore import restore_store
+from tests.extras.running import Run
 from tests.extras.trainers import QUIET, local
 from tests.support.fleet.harness import Fleet
 from tests.support.tiers import for_release
@@ -35,6 +39,10 @@ class Killed(Exception):  # noqa: N818
     """Like a kill, an error leaves no last checkpoint."""
 
 
+class Stopped(BaseException):
+    """Like Ctrl-C, it leaves a last checkpoint."""
+
+
 @dataclass(frozen=True)
 class Recipe:
     """A script of 15 steps. An epoch has 5, of which the last has one batch instead of two."""
@@ -44,6 +52,7 @@ class Recipe:
     resumes: bool = False
     workers: int = 0
     interval: str = "step"
+    first: int = 0
 
     def __str__(self):
         return "-".join(map(str, vars(self).values()))
@@ -53,7 +62,9 @@ class Recipe:
         return huggingface if self.library == "hf" else lightning
 
     def rows(self, first=0):
-        rows = datasets.Dataset.from_dict({"input_ids": [[first + i] for i in range(18)]})
+        rows = datasets.Dataset.from_dict(
+            {"input_ids": [[self.first + first + i] for i in range(18)]}
+        )
         if self.data == "stream":
             rows = rows.to_iterable_dataset(3).shuffle(seed=1, buffer_size=4)
         return rows.with_format("torch")
@@ -101,6 +112,7 @@ def lightning_script(recipe, folder, callbacks, see, model):
         def training_step(self, batch, batch_idx):
             place = self.global_step, (self.current_epoch, batch_idx)
             model.on_batch = lambda samples: see(*place, self.trainer.optimizers[0], samples)
+            self.log("flat", 1.0, batch_size=1)
             parts = batch if recipe.data == "two" else [batch]
             return model(torch.cat([x["input_ids"] for x in parts]))["loss"]
 
@@ -120,6 +132,9 @@ def lightning_script(recipe, folder, callbacks, see, model):
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW(self.parameters())
+            if recipe.interval == "plateau":
+                plateau = lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
+                return [optimizer], [{"scheduler": plateau, "monitor": "flat", "interval": "step"}]
             decay = lr_scheduler.PolynomialLR(optimizer, 15 if recipe.interval == "step" else 3)
             return [optimizer], [{"scheduler": decay, "interval": recipe.interval}]
 
@@ -147,7 +162,7 @@ def batches_of(recipe, folder, diloco=None, before_step=lambda step: None, model
         before_step(step)
         rows.append((step, epoch, round(optimizer.param_groups[0]["lr"], 10), samples))
 
-    with contextlib.suppress(Killed), diloco or contextlib.nullcontext():
+    with contextlib.suppress(Killed, Stopped), diloco or contextlib.nullcontext():
         recipe.train(folder, [diloco] if diloco else [], see, model)
     return rows
 
@@ -181,6 +196,7 @@ def test_kills_and_lost_disks_change_no_step(recipe, serve, tmp_path, caplog):
                 raise Killed
 
         options = {"address": run.address, "learner_id": "a", "checkpoints": tmp_path / "disk"}
+        options["automatic"] = "declared" if kill_at in (5, 11) and recipe.data != "two" else "all"
         diloco = recipe.integration.DilocoCallback(**options)
         rows += batches_of(recipe, tmp_path / "fleet", diloco, before_step)
         run.left()
@@ -220,22 +236,115 @@ def test_a_branch_under_another_id_goes_on_or_has_its_own_schedule(recipe, serve
     assert rows["own"][0][3] == rows["auto"][0][3], "the data goes on in both"
 
 
-def test_a_script_of_two_stages_restarts_in_the_second(tmp_path):
+@pytest.mark.parametrize(
+    ("automatic", "stages", "first_sample"),
+    [
+        ("all", (None, None), 0),
+        ("declared", (None, None), 20),
+        pytest.param("declared", (0, 1), 0, marks=pytest.mark.release),
+    ],
+)
+def test_a_script_of_two_stages_restarts_in_the_second(
+    automatic, stages, first_sample, tmp_path, caplog
+):
     def script(stop_at):
         def stop(step):
             if step == stop_at:
                 raise KeyboardInterrupt  # It leaves a last checkpoint.
 
         model = Model()
-        first, second = (local(huggingface, 0, checkpoints=tmp_path / "disk") for _ in range(2))
+        options = {"checkpoints": tmp_path / "disk", "automatic": automatic}
+        first, second = (local(huggingface, 0, stage=x, **options) for x in stages)
         rows = batches_of(HF, tmp_path, first, model=model)
-        return rows, batches_of(HF, tmp_path, second, stop, model)
+        return rows, batches_of(replace(HF, first=first_sample), tmp_path, second, stop, model)
 
     with pytest.raises(KeyboardInterrupt):
         script(7)
     first, second = script(None)
     assert first == []
     assert [x[:3] for x in second] == [x[:3] for x in batches_of(HF, tmp_path) if x[0] >= 7]
+    assert (
+        ("TRAINER_LENGTH" in caplog.text)
+        == ("-trainer_stages" in caplog.text)
+        == (automatic == "all")
+    )
+
+
+def interrupt_at(last):
+    def before_step(step):
+        if step == last:
+            raise Stopped
+
+    return before_step
+
+
+@pytest.mark.parametrize("automatic", ["all", *for_release("declared")])
+def test_a_script_that_leaves_out_its_finished_stages_trains_the_others(automatic, tmp_path):
+    def script(files, stop_at=None):
+        model, rows = Model(), []
+        for file in files:
+            diloco = local(huggingface, 0, checkpoints=tmp_path / "disk", automatic=automatic)
+            stop = interrupt_at(stop_at if file == files[-1] else None)
+            rows.append(batches_of(replace(HF, first=20 * file), tmp_path, diloco, stop, model))
+        return [x and x[0][0] for x in rows]
+
+    script([0, 1], 7)
+    assert script([1, 2]) == [7, 0]
+    assert script([3]) == [0]
+
+
+def test_a_plateau_schedule_survives_a_restart(tmp_path):
+    recipe = replace(LIGHTNING, interval="plateau")
+    diloco = local(lightning, 0, checkpoints=tmp_path / "disk")
+    batches_of(recipe, tmp_path / "first", diloco, interrupt_at(7))
+    diloco = local(lightning, 0, checkpoints=tmp_path / "disk")
+    rates = [x[2] for x in batches_of(recipe, tmp_path / "second", diloco)]
+    assert rates == [x[2] for x in batches_of(recipe, tmp_path / "plain") if x[0] >= 7]
+    assert rates[0] < 1e-4
+
+
+@pytest.mark.parametrize("recipe", [HF, *for_release(LIGHTNING)], ids=str)
+def test_a_restored_snapshot_beats_a_later_checkpoint_of_the_trainer(recipe, tmp_path, caplog):
+    """The checkpoint is two epochs ahead, and is still the newest at a second restart."""
+    recipe, store, adam_steps = replace(recipe, resumes=True), tmp_path / "store", []
+
+    @contextlib.contextmanager
+    def served():
+        settings = {"run_id": "r", "total_global_steps": 0, "sync_interval": 4}
+        with synchronizer(store, heartbeat_timeout_s=120, **settings) as address:
+            wait_for_settings(address)
+            with OperatorClient(address) as operator:
+                yield Run(address, operator)
+
+    def train(run, stop_at):
+        options = {"address": run.address, "learner_id": "a", "checkpoints": tmp_path / "disk"}
+        diloco = recipe.integration.DilocoCallback(**options)
+
+        def before_step(step):
+            [optimizer] = diloco._inner_state.optimizers
+            adam_steps.append(max((int(x["step"]) for x in optimizer.state.values()), default=0))
+            if step == stop_at:
+                wait_for(lambda: run.row().local_step == step and run.operator.status().global_step)
+                raise Stopped
+
+        adam_steps.clear()
+        rows = batches_of(recipe, tmp_path / "fleet", diloco, before_step)
+        run.left()
+        return rows
+
+    with served() as run:
+        rows = train(run, 3)
+        name = run.operator.take_snapshot(timeout_s=60, show=print)
+        wait_for(lambda: run.operator.status().snapshot.complete == name)
+        train(run, 13)
+    restore_store(store, "r", store / "snapshots", name)
+    with served() as run:
+        rows += train(run, 6)
+        assert "keeps the optimizer state of the discarded steps" in caplog.text
+        before = adam_steps[-1]
+        rows += train(run, None)
+        assert adam_steps[0] == before
+    assert rows == batches_of(recipe, tmp_path / "plain")
 
 
 def test_a_run_that_cuts_the_trainer_short_warns_before_its_first_step(serve, tmp_path):

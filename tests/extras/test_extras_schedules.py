@@ -8,11 +8,13 @@ import math
 import pytest
 import torch
 import transformers
+from accelerate.scheduler import AcceleratedScheduler
 from torch.optim import lr_scheduler
 
 from benchmarks.harness.polling import wait_for
+from decoupled_diloco.errors import UsageError
 from learner_client import Learner, RunSettings
-from learner_client.integrations import huggingface, lightning
+from learner_client.integrations import huggingface, lightning, lightning_loop
 from learner_client.integrations.schedule import FleetSchedule, Span, span_of
 from tests.extras.trainers import QUIET, Module, Padded, hf_trainer, local, pl_trainer
 
@@ -245,3 +247,72 @@ def test_jump_gives_the_rates_of_single_steps():
         for _ in range(step - before):
             stepped.step()
         assert jumped.get_last_lr() == pytest.approx(stepped.get_last_lr())
+
+
+@pytest.mark.parametrize(
+    ("options", "is_stretched", "warning"),
+    [
+        ({}, True, "-schedule_length"),
+        ({"automatic": "declared"}, False, "stretch_schedule=True"),
+        ({"automatic": "declared", "stretch_schedule": True}, True, ""),
+    ],
+)
+def test_a_function_is_stretched_by_a_guess_or_a_declaration(
+    options, is_stretched, warning, caplog
+):
+    def make(optimizer):
+        return lr_scheduler.LambdaLR(optimizer, lambda t: 1 - t / FAR)
+
+    rates = pl_rates(local(lightning, 4, **options), make, max_steps=FAR)
+    assert rates == pytest.approx([1, 0.75, 0.5, 0.25] if is_stretched else [1] * 4)
+    assert warning in caplog.text
+    assert ("SCHEDULE_NOT_FITTED" in caplog.text) == bool(warning)
+
+
+def test_the_length_of_a_hugging_face_schedule_is_no_guess(tmp_path, caplog):
+    rates = hf_rates(tmp_path, local(huggingface, 4, automatic="declared"), max_steps=FAR)
+    assert rates == pytest.approx([1, 0.75, 0.5, 0.25])
+    assert "SCHEDULE_NOT_FITTED" not in caplog.text
+
+
+def test_a_scheduler_that_accelerate_has_prepared_follows_the_run():
+    model = Padded()
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    prepared = AcceleratedScheduler(lr_scheduler.CosineAnnealingLR(optimizer, 100), optimizer)
+    run, rates = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=4), []
+    options = {"mode": "local", "settings": run, "tokens_per_step": 1, "scheduler": prepared}
+    with Learner(model, optimizer, **options) as learner:
+        while not learner.finished:
+            rates += prepared.get_last_lr()
+            optimizer.step()
+    assert rates == pytest.approx(cosine(4))
+
+
+def fit_tokens(declared: str) -> int:
+    """Returns the steps of a run of 24 tokens. Each has 6 samples."""
+    run = RunSettings(num_learners=1, num_fragments=4, sync_interval=4, total_tokens=24)
+    environ = {"DILOCO_TOKENS_PER_SAMPLE": declared}
+    diloco = lightning.DilocoCallback(learner_id="a", mode="local", settings=run, environ=environ)
+    return len(pl_rates(diloco, lambda x: lr_scheduler.ConstantLR(x, 1.0)))
+
+
+@pytest.mark.parametrize(("declared", "num_steps"), [("", 4), ("2", 2)])
+def test_lightning_counts_samples_with_a_warning_unless_tokens_are_declared(
+    declared, num_steps, caplog
+):
+    assert fit_tokens(declared) == num_steps
+    assert ("TOKENS_NOT_COUNTED" in caplog.text) == (not declared)
+
+
+def test_lightning_counts_the_tokens_under_a_key_of_the_batch():
+    batch = {"input_ids": torch.zeros(2, 5), "labels": torch.zeros(2)}
+    assert lightning._tokens_in("input_ids", batch) == 10
+    with pytest.raises(UsageError, match="among input_ids, labels"):
+        lightning._tokens_in("ids", batch)
+
+
+def test_lightning_without_a_private_name_still_trains_and_follows_the_run(monkeypatch, caplog):
+    monkeypatch.setattr(lightning_loop, "_NAMES", (*lightning_loop._NAMES, "fit_loop._renamed"))
+    rates = pl_rates(local(lightning, 4), lambda x: lr_scheduler.CosineAnnealingLR(x, FAR))
+    assert rates == pytest.approx(cosine(4), abs=1e-6)
+    assert "FEATURE_DISABLED: this version of lightning lacks fit_loop._renamed" in caplog.text

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.optim import lr_scheduler as schedulers
 
+from decoupled_diloco.errors import UsageError
 from learner_client import State
 from learner_client.integrations.callback import LearnerCallback
-from learner_client.integrations.schedule import span_of
+from learner_client.integrations.schedule import move, rewind, span_of
 from tests.support.learner.learner_kit import descend, make_model, make_settings
 
 
@@ -39,3 +41,32 @@ def test_an_exception_leaves_the_run_and_undoes_the_changes_to_the_trainer():
         raise ZeroDivisionError
     diloco.leave()
     assert (diloco.learner.status.state, undone) == (State.LEFT, ["hook"])
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda x: schedulers.CosineAnnealingWarmRestarts(x, 3, 2),
+        lambda x: schedulers.ChainedScheduler(
+            [schedulers.LinearLR(x), schedulers.ExponentialLR(x, 0.9)]
+        ),
+        lambda x: schedulers.SequentialLR(
+            x, [schedulers.LinearLR(x), schedulers.MultiplicativeLR(x, lambda _: 0.9)], [3]
+        ),
+    ],
+    ids=["warm restarts", "chain", "sequence"],
+)
+def test_a_rewound_scheduler_repeats_its_rates(make):
+    optimizer = torch.optim.SGD(make_model().parameters(), lr=1.0)
+    scheduler, rates = make(optimizer), []
+    for _ in range(2):
+        for step in range(8):
+            move(scheduler, step)
+            rates.append(optimizer.param_groups[0]["lr"])
+        rewind([scheduler])
+    assert rates[8:] == pytest.approx(rates[:8])
+
+
+def test_a_stage_must_be_a_number():
+    with pytest.raises(UsageError, match="stage is 'two'"):
+        LearnerCallback(stage="two")

@@ -18,8 +18,8 @@ from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.protocol import ours
+from learner_client.core.schedule import ScheduleClock
 from learner_client.train.device import compute_precision, resolve_device
-from learner_client.train.loop import ScheduleClock
 from learner_client.train.model import ModelConfig, build_model, token_loss
 from learner_client.train.optimizer import build_optimizer, set_learning_rate
 from learner_client.train.presets import PRESETS

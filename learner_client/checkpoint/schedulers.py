@@ -1,0 +1,51 @@
+"""Reaches into learning-rate schedulers, for the code that saves them and that drives them."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterable
+from typing import Any, Final, TypeVar
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
+
+from learner_client.private_names import has_names, log_warning
+
+T = TypeVar("T")
+
+_log_once: Final = functools.cache(log_warning)
+
+
+def plain_scheduler(given: T) -> T:
+    """Returns the scheduler inside Accelerate's wrapper, and any other object unchanged."""
+    wrapper = getattr(sys.modules.get("accelerate.scheduler"), "AcceleratedScheduler", ())
+    found: Any = given
+    while isinstance(found, wrapper):
+        found = found.scheduler
+    plain: T = found
+    return plain
+
+
+def parts_of(scheduler: object) -> list[LRScheduler]:
+    """Returns the schedulers that one consists of. It is empty if PyTorch does not show them."""
+    if not isinstance(scheduler, SequentialLR | ChainedScheduler):
+        return list(getattr(scheduler, "_schedulers", ()))
+    names = ["_schedulers", *(["_milestones"] if isinstance(scheduler, SequentialLR) else [])]
+    without = f"a {type(scheduler).__name__} is not fitted to the run"
+    if not has_names(scheduler, names, "torch", without=without, warn=_log_once):
+        return []
+    return list(scheduler._schedulers)
+
+
+def apply_rates(scheduler: LRScheduler) -> None:
+    """Sets the optimizer's rates, from which most schedulers compute the next ones."""
+    set_rates(scheduler.optimizer, scheduler.get_last_lr())
+
+
+def set_rates(optimizer: Optimizer, rates: Iterable[float | torch.Tensor]) -> None:
+    """Sets the rate of each parameter group."""
+    for group, rate in zip(optimizer.param_groups, rates, strict=False):
+        # A rate that is a tensor keeps its identity, for compiled and captured steps.
+        group["lr"] = group["lr"].fill_(rate) if torch.is_tensor(group["lr"]) else rate

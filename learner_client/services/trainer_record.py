@@ -1,0 +1,86 @@
+"""What a trainer's callback reads from its learner, and keeps with the data shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import Any, Final, TypeVar
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.values.endings import RunProgress
+from learner_client.core.trainer_count import Count
+from learner_client.services.script import Guess, Script
+from learner_client.session import Session, View
+
+G = TypeVar("G", bound=Guess)
+
+STAGE_ADVICE: Final = (
+    "to say which of several trainers or jobs this is, give its callback stage=0, 1 and so on"
+)
+
+
+class TrainerRecord:
+    """The part of a ``Learner`` or ``Island`` that serves `LearnerCallback`.
+
+    The count goes wherever the position in the data does: into checkpoints, and to the leader.
+
+    Args:
+        script: the process's declarations and services.
+        guesses: those that are on.
+        view: returns the session's state.
+        call: runs a function on the session, and returns its JSON result on every rank.
+
+    Attributes:
+        options: the learner's resolved arguments.
+        is_root: whether this is a single process, or rank 0 of an island.
+    """
+
+    def __init__(
+        self,
+        script: Script,
+        guesses: Sequence[Guess],
+        view: Callable[[], View],
+        call: Callable[[str, Callable[[Session], Any]], Any],
+    ) -> None:
+        self._script = script
+        self._guesses = guesses
+        self._view = view
+        self._call = call
+        self.options = script.options
+        self.is_root = not script.rank
+
+    @property
+    def progress(self) -> RunProgress:
+        """The run's, including that of a branch's parent."""
+        return self._view().progress
+
+    def declare_trainer(self) -> None:
+        """Lets a restored run prefer its own optimizer state to the trainer's. Call it first."""
+        if self._script.session is not None:
+            self._script.session.states.declare_trainer()
+
+    def is_run_restored(self) -> bool:
+        """Whether the run has gone back to a snapshot, or begun at one. All ranks call it."""
+        return bool(self._call("count", lambda x: x.grant.origin.restored_snapshot))
+
+    def read(self) -> Count | None:
+        """Returns the count of the last trainer on this data shard. All ranks call it."""
+        count = Count.read(self._call("count", lambda _: self._script.position.trainer))
+        return count and count.after(self._view().local_step - count.local_step)
+
+    def decide(self, on_root: Callable[[], Count]) -> Count:
+        """Calls a function on rank 0, and returns its count on every rank. All ranks call it."""
+        return Count(**self._call("count", lambda _: asdict(on_root())))
+
+    def write(self, count: Count) -> None:
+        """Sets the count that the next inner step records."""
+        self._script.position.trainer = asdict(count) if self.is_root else {}
+
+    def guess(self, kind: type[G]) -> G | None:
+        """Returns a guess, or None if it is off."""
+        return next((x for x in self._guesses if isinstance(x, kind)), None)
+
+    def warn(self, reason: Reason, message: str) -> None:
+        """Raises a warning in the run. Only the call on rank 0 has an effect."""
+        if self.is_root:
+            self._script.warn(reason, message)
