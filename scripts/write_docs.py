@@ -94,17 +94,36 @@ data = ["my-texts/"]
 `diloco run` has its own defaults for `run_id` and `total_global_steps`. `diloco simulate` and
 `diloco plan` read `[model]` and `[run]`, with variables named `DILOCOSIM_<NAME>`.
 
-A store records the following settings in `settings.json`, uses them as defaults, and refuses
-conflicting values.
+## Changing a run's settings
 
-| setting | may change at a restart |
-| --- | --- |
-| `data_mode`; the shipped trainer's corpus, `seed` and `sequence_length` | no |
-| `num_learners`; the shipped trainer's `batch_size` | with leases |
-| `data_length` | with shards, where it has no effect |
-| `strategy`, `num_fragments`, `overlap` | if the layout stays the same |
-| `outer_optimizer`, `outer_learning_rate`, `outer_momentum` | yes; the momentum carries over |
-| `outer_tile` | yes |
+A store records the settings of `[run]` in `settings.json`. To change one, stop every synchronizer,
+and start them with the new value. The log lists what was kept, and every change.
+
+| setting | may change at a restart | running learners |
+| --- | --- | --- |
+| `total_tokens`, `total_global_steps` | yes, also from one to the other | train on |
+| `sync_interval`, `codec_up`, `codec_down` | yes | train on |
+| `quorum` | no; use `diloco quorum set` at any time | train on |
+| `outer_optimizer` and its settings | yes; the momentum carries over | train on |
+| `strategy`, `num_fragments`, `overlap` | if the layout stays the same | need a restart |
+| `num_learners` | with leases | train on |
+| `data_length` | with shards, where it has no effect | train on |
+| `run_id`, `data_mode`; the shipped trainer's corpus, `seed` and `sequence_length` | no | |
+| the shipped trainer's `batch_size` | with leases | need a restart |
+| the shipped trainer's other settings | yes | need a restart |
+| all others | yes | train on |
+
+A setting that you leave out keeps its stored value. To unset it, give its default, as in
+`--total-tokens 0`. There are four exceptions:
+
+- A length that the run has reached is lifted.
+- A stored value that conflicts with a given one returns to its default.
+- A standby takes the value of its leader.
+- A list of all settings, as `diloco prepare` writes it for the chart and Compose, is complete. A
+  setting that it lacks has its default.
+
+The settings of the data, the layout, the outer optimizer and the trainer, and `weighting`, never
+return to their defaults by themselves. A store of release 0.5.0 or earlier remembers only those.
 
 ## Your own script
 

@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -18,7 +20,7 @@ from decoupled_diloco import fault_points
 from decoupled_diloco.config.fields import Group
 from decoupled_diloco.config.flags import CONTEXT_SETTINGS, KEYWORD
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
-from decoupled_diloco.config.loading import cli_errors, click_options, load_settings
+from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
 from decoupled_diloco.rpc.event_loop import loop_factory
@@ -69,11 +71,10 @@ def cli() -> None:
 def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: object) -> int:
     """Serves one run until SIGTERM.
 
-    If the store already holds a run, the settings for data, layout and outer optimizer default to
-    those of that run.
+    If the store already holds a run, a run setting that you leave out keeps its stored value.
     """
+    from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
     from synchronizer_server.server import Server
-    from synchronizer_server.store.stored_settings import stored_settings
 
     if trainer_json_file is not None:
         try:
@@ -83,19 +84,25 @@ def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: obj
                 Reason.CONFIG_INVALID,
                 f"--trainer-json-file {trainer_json_file} cannot be read: {error}",
             ) from error
-    settings = _load(ServerSettings, "synchronizer", flags, config_file)
-    stored = stored_settings(settings.store, settings.tape_dir)
-    run = _load(RunSettings, "run", flags, config_file, defaults=stored)
+    settings = _load(ServerSettings, "synchronizer", flags, config_file).value
     configure_logging(
         log_format="json" if settings.log_format == "json" else "text", process="synchronizer"
     )
-    _tune_collector(run.num_learners)
+    load = partial(_load, RunSettings, "run", flags, config_file)
+    choice = choose_settings(load, settings.store, settings.tape_dir)
+    _tune_collector(choice.run.num_learners)
 
     async def run_server() -> int:
-        return await Server(run, settings).serve()
+        server = Server(choice.run, settings)
+        server.choice = choice
+        return await server.serve()
 
-    with asyncio.Runner(loop_factory=loop_factory()) as runner:
-        return runner.run(run_server())
+    while True:
+        try:
+            with asyncio.Runner(loop_factory=loop_factory()) as runner:
+                return runner.run(run_server())
+        except SettingsAdopted as adopted:
+            choice = replace(choice, run=adopted.run, notes=())
 
 
 @cli.command()
@@ -135,7 +142,7 @@ def _run_process(
     flags: dict[str, object],
     config_file: Path | None,
 ) -> int:
-    settings = _load(ServerSettings, "synchronizer", flags, config_file)
+    settings = _load(ServerSettings, "synchronizer", flags, config_file).value
     configure_logging(log_format="json" if settings.log_format == "json" else "text", process=name)
     gc.freeze()
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
@@ -207,8 +214,8 @@ def _load(
     section: str,
     flags: dict[str, object],
     file: Path | None,
-    defaults: dict[str, object] | None = None,
-) -> T:
+    defaults: Mapping[str, object] | None = None,
+) -> Loaded[T]:
     others = {name: other for name, other in SECTIONS.items() if name != section}
     return load_settings(
         cls,
@@ -218,7 +225,7 @@ def _load(
         section=section,
         others=others,
         defaults=defaults or {},
-    ).value
+    )
 
 
 def _tune_collector(num_learners: int) -> None:

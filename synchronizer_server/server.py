@@ -56,6 +56,7 @@ from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
 from synchronizer_server.node.ports import Ports
+from synchronizer_server.node.run_settings import SettingsAdopted, SettingsChoice
 from synchronizer_server.node.shard import ShardProcess, run_idle
 from synchronizer_server.node.snapshot_folder import WAIT_S, SnapshotFolder
 from synchronizer_server.rpc.refusals import Refusals
@@ -91,6 +92,7 @@ class Server:
 
     Attributes:
         node: its roles; None until it has opened its store.
+        choice: how ``run`` was chosen; None if all of it was given.
     """
 
     def __init__(self, run: RunSettings, settings: ServerSettings) -> None:
@@ -116,13 +118,23 @@ class Server:
         self._is_page_open = settings.insecure or settings.http_insecure
         self._refusals = Refusals()
         self.node: Node | None = None
+        self.choice: SettingsChoice | None = None
 
     async def serve(self) -> int:
         """Serves until SIGTERM or SIGINT; returns the exit code.
 
         Raises:
             DilocoError: if the process cannot start or continue.
+            SettingsAdopted: from `SettingsChoice.adopt`, once everything is closed.
         """
+        try:
+            return await self._open_and_serve()
+        except SettingsAdopted:
+            if self._stopping.is_set():
+                return EXIT_TERMINATED
+            raise
+
+    async def _open_and_serve(self) -> int:
         settings = self._settings
         self._check_addresses()
         snapshots, uploads = await self._open_snapshots()
@@ -163,10 +175,11 @@ class Server:
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
             ),
+            on_other_settings=None if self.choice is None else self.choice.adopt,
             collect_garbage=gc.collect,
         )
         try:
-            check_settings(settings.store, self._run, settings.tape_dir)
+            self._check_settings()
             election = (
                 None if lease_store is None else self._election(lease_store, resources, store)
             )
@@ -175,6 +188,11 @@ class Server:
             self._close_runners(resources)
             store.close()
             await membership.aclose()
+
+    def _check_settings(self) -> None:
+        check_settings(self._settings.store, self._run, self._settings.tape_dir)
+        if self.choice is not None:
+            self.choice.log()
 
     def _check_addresses(self) -> None:
         settings, security = self._settings, self._security

@@ -76,6 +76,8 @@ class Resources:
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
+        on_other_settings: called with the settings of a leader that this standby cannot follow.
+            It may raise to end the server.
         check_capacity: raises DilocoError if a new run's model does not fit. It may block.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         opener: opens the gRPC channels to other synchronizers.
@@ -102,6 +104,7 @@ class Resources:
     scrub: Callable[[], Awaitable[None]] | None = None
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
+    on_other_settings: Callable[[RunSettings], None] | None = None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
     check_snapshots: Callable[[], Awaitable[None]] | None = None
     opener: ChannelOpener = open_channel

@@ -9,12 +9,17 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
+import grpc
+
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.protocol import ours
-from decoupled_diloco.rpc.wire import held_to
+from decoupled_diloco.rpc.channel import ADMIN_DEADLINE_S, MAX_LISTING_MESSAGE_BYTES
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.wire import held_to, run_request
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from synchronizer_server.core.election import Role
 from synchronizer_server.node.assembly import Loaded, Resources
 from synchronizer_server.node.election_setup import Election
@@ -89,7 +94,26 @@ class StandbyCopy:
             if not isinstance(error, DilocoError) or error.reason is Reason.STORE_REMOVED:
                 raise error
             self._changes.log("replication", str(error.reason), error.message)
+            if error.reason is Reason.CONFIG_CONFLICT:
+                await self._report_settings_of(address)
         await asyncio.sleep(self._run.lease_timeout_s / _RETRIES_PER_TIMEOUT)
+
+    async def _report_settings_of(self, address: str) -> None:
+        """Passes a leader's settings to ``on_other_settings``. The next conflict repeats this."""
+        resources = self._resources
+        if resources.on_other_settings is None:
+            return
+        channel = resources.opener(
+            address, "replication", resources.security, receive_bytes=MAX_LISTING_MESSAGE_BYTES
+        )
+        try:
+            run = await AdminServiceStub(channel).GetRun(run_request(), timeout=ADMIN_DEADLINE_S)
+            settings = settings_from_proto(run.settings)
+        except (grpc.aio.AioRpcError, DilocoError):
+            return
+        finally:
+            await channel.close()
+        resources.on_other_settings(settings)
 
     async def _before_acquire(self) -> None:
         """Stops following, so that nothing is acknowledged after the lease is requested."""

@@ -1,4 +1,4 @@
-"""The settings that a store's state depends on: recorded, used as defaults, and enforced.
+"""A run's settings in its store: recorded, used as defaults, and enforced where state needs it.
 
 They are kept in ``settings.json`` beside the run's description, which is written once and which
 standbys compare byte for byte. Every synchronizer writes the file of its own store when it starts.
@@ -13,11 +13,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from decoupled_diloco.config.fields import newer_defaults
+from decoupled_diloco.config.fields import newer_defaults, settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.run_identity import parent_of
+from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.envelope import decode_record
@@ -27,12 +27,15 @@ from synchronizer_server.store.run_file import read_run
 from synchronizer_server.store.run_layout import layout_from
 from synchronizer_server.tape.reader import Tape
 
-STORED: Final = (
+STORED: Final = tuple(x.name for x in settings_of(RunSettings))
+"""Settings whose stored value replaces the default; `check_settings` says which cannot change."""
+
+ALWAYS_KEPT: Final = (
     "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
     "weighting",
 )  # fmt: skip
-"""Settings whose stored value replaces the default; `check_settings` says which cannot change."""
+"""Those that the state depends on. Up to release 0.5.0, the file holds and yields only these."""
 
 _FILE: Final = "settings.json"
 
@@ -71,6 +74,24 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
         return _decode(data, store / _FILE)
     record = newest_record(paths)
     return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
+
+
+def reached_lengths(store: Path, stored: Mapping[str, Any]) -> list[str]:
+    """Returns the names of the lengths in `stored_settings` that the run has reached.
+
+    Raises:
+        DilocoError: as `read_run`.
+    """
+    lengths = {x: stored[x] for x in ("total_global_steps", "total_tokens") if stored.get(x)}
+    paths = StorePaths(store, group=0)
+    if not lengths or (record := newest_record(paths)) is None:
+        return []
+    inherited = inherited_tokens(read_run(paths, record.run_id))
+    reached = {
+        "total_global_steps": record.global_step,
+        "total_tokens": inherited + sum(record.tokens_processed_by_learner.values()),
+    }
+    return [name for name, length in lengths.items() if reached[name] >= length]
 
 
 def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = None) -> None:
@@ -140,8 +161,10 @@ def _trainer(text: str) -> dict[str, Any]:
 
 def _decode(data: bytes, path: Path) -> dict[str, Any]:
     try:
-        kept: dict[str, Any] = newer_defaults(RunSettings) | dict(json.loads(data))
-        values = {name: kept[name] for name in STORED}
+        found: dict[str, Any] = dict(json.loads(data))
+        completed: dict[str, Any] = newer_defaults(RunSettings) | found
+        values = {name: completed[name] for name in ALWAYS_KEPT}
+        values |= {name: found[name] for name in STORED if name in found}
         RunSettings(**values)
     except MissingOptimizerError:
         raise
@@ -171,7 +194,7 @@ def newest_record(paths: StorePaths) -> RoundRecord | None:
 def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, Any]:
     """Infers the settings of a store that has no settings file."""
     taped = _taped(tape_dir, record.run_id)
-    values = {} if taped is None else {name: getattr(taped, name) for name in STORED}
+    values = {} if taped is None else {name: getattr(taped, name) for name in ALWAYS_KEPT}
     if record.data.num_issued:
         values |= {"data_mode": "leases", "data_length": record.data.length}
     elif record.global_step:  # rounds were merged, and no data was ever leased
