@@ -201,9 +201,17 @@ class _ObjectUpload:
 
     def __init__(self, filesystem: Any, path: str) -> None:  # noqa: ANN401 - fsspec has no types
         self._file = filesystem.open(path, "wb", autocommit=False)
-        self.write, self.close = self._file.write, self._file.close
+        self.write = self._file.write
+
+    def close(self) -> None:
+        from fsspec.spec import AbstractBufferedFile  # noqa: PLC0415 - as above
+
+        # A client without a commit of its own, such as Azure's, publishes when the file closes.
+        if type(self._file).commit is not AbstractBufferedFile.commit:
+            self._file.close()
 
     def commit(self) -> None:
+        self._file.close()
         self._file.commit()
 
     def discard(self) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.raw_chunks import raw_messages
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
-from decoupled_diloco.rpc.wire import held_from, incarnation_from, version_to
+from decoupled_diloco.rpc.wire import held_from, incarnation_from, malformed, version_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version
@@ -31,8 +31,8 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     """Serves one watcher at its own pace, from the retained updates and without a queue.
 
     Raises:
-        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH or LAYOUT_MISMATCH; the engine's
-            `close_error` when it stops.
+        DilocoError: FENCED, UNKNOWN_LEARNER, RUN_MISMATCH, LAYOUT_MISMATCH or MALFORMED; the
+            engine's `close_error` when it stops.
     """
     check_id(request.watcher_id, "watcher_id")
     learner_id = _learner(engine, request)
@@ -288,6 +288,9 @@ def _learner(engine: Engine, request: pb.WatchRequest) -> str | None:
 
 
 def _check(engine: Engine, request: pb.WatchRequest) -> None:
+    # Some roles may only open stripes, so a stripe's request must not ask for anything else.
+    if request.stripe and (request.reader_id or request.asks_for_seed):
+        raise malformed("a watch that opens a stripe also asks for a cut or for the seed")
     run_id = engine.deps.settings.run_id
     if request.run_id and request.run_id != run_id:
         raise DilocoError(

@@ -8,6 +8,7 @@ import re
 import pytest
 from click.testing import CliRunner
 
+from decoupled_diloco.rpc.channel import BULK_TCP_TIMEOUT_S
 from decoupled_diloco.security.certificates import load_certificate
 from diloco_fleet.commands.certs import command as certs
 from tests.support.deploy import k8s_checks, k8s_workload_checks
@@ -135,3 +136,14 @@ def test_a_remote_standby_and_the_hub_reach_each_other():
 def test_incomplete_values_are_refused_with_the_remedy(values, message):
     given = FLEET | {"image": IMAGE, "role": "datacenter", "datacenter": "dc-a"} | values
     assert message in helm_template(json.dumps(given)).stderr
+
+
+def test_the_router_drains_before_it_is_killed_and_notices_dead_peers():
+    hub = render(**FLEET | {"role": "hub"})
+    config = find(hub, "ConfigMap", "router")["data"]["haproxy.cfg"]
+    pod = find(hub, "Deployment", "router")["spec"]["template"]["spec"]
+    grace_s, stop_s = map(int, re.findall(r"(?m)^  (?:grace|hard-stop-after) (\d+)s$", config))
+    assert grace_s + stop_s < pod["terminationGracePeriodSeconds"]
+    legs = re.findall(r"(?m)^  (?:bind|default-server) .*", config)
+    assert len(legs) > 1
+    assert all(x.endswith(f"tcp-ut {BULK_TCP_TIMEOUT_S:g}s") for x in legs)

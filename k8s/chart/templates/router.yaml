@@ -8,6 +8,8 @@ global
   log stdout format raw daemon
   # Its tables are sized by the limit on open files, which is a billion in some runtimes.
   fd-hard-limit 200000
+  # A cloud's load balancer keeps sending new connections until its own check of the node fails.
+  grace 30s
   # gRPC never closes a healthy connection. Clients repeat their transfers through another pod.
   hard-stop-after 5s
   tune.bufsize 65536
@@ -24,9 +26,11 @@ defaults
   timeout server 10m
   timeout client-fin 30s
   timeout server-fin 30s
+  # The router acknowledges packets itself, so each leg needs the limit of a direct connection.
+  default-server tcp-ut 15s
 {{- range $name, $port := include "diloco.portsOf" $routes | fromJson }}
 frontend {{ $name }}
-  bind :{{ $port }}
+  bind :{{ $port }} tcp-ut 15s
   tcp-request inspect-delay 10s
   tcp-request content accept if { req.ssl_hello_type 1 }
   use_backend %[req.ssl_sni,lower]:{{ $port }}
