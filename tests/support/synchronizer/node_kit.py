@@ -40,7 +40,7 @@ class Process:
         run: RunSettings | None = None, *, tape: TapeOptions | None = None,
         opener: ChannelOpener = open_channel,
     ) -> None:  # fmt: skip
-        run = run or make_settings(lease_timeout_s=0.4, replication="one")
+        run = run or make_settings(lease_timeout_s=30.0, replication="one")
         self.identity = StoreIdentity(path)
         self.history = History()
         runner = InlineRunner()

@@ -8,12 +8,12 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.v1 import admin_pb2 as pb
 from synchronizer_server.http.metrics import Metrics, source_of
 from tests.support.synchronizer.fake_learner import serving
+from tests.support.synchronizer.node_kit import LeaseStoreFixture, with_virtual_leases
 from tests.synchronizer.http.test_metrics import Scrape, Values, scraped
-from tests.synchronizer.node.test_new_term import LeaseStoreFixture, UnansweredLease, lease_store
+from tests.synchronizer.node.test_new_term import RUN, UnansweredLease, lease_store
 
 __all__ = ["lease_store"]
 
-pytestmark = pytest.mark.asyncio
 
 ALONE: frozenset[tuple[str, str]] = frozenset()
 
@@ -22,11 +22,12 @@ def shown(process) -> Values:
     return scraped(Metrics(source_of(process.node, process.board, process.election, "run")))
 
 
+@with_virtual_leases
 async def test_leader_and_standby_export_their_roles_across_a_failover(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    first, _ = lease_store.process("first")
-    second, _ = lease_store.process("second")
+    first, _ = lease_store.process("first", run=RUN)
+    second, _ = lease_store.process("second", run=RUN)
     lease_store.names(first)
     lease_store.start(first)
     await until(lambda: first.leads)
@@ -48,10 +49,11 @@ async def test_leader_and_standby_export_their_roles_across_a_failover(
     assert shown(first)["diloco_run_state", frozenset({("state", "starting")})] == 0
 
 
+@with_virtual_leases
 async def test_a_standby_also_exports_that_redis_does_not_answer(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    process, lease = lease_store.process("deaf", lease=UnansweredLease)
+    process, lease = lease_store.process("deaf", lease=UnansweredLease, run=RUN)
     lease_store.names()
     lease_store.start(process)
     await until(lambda: shown(process)["diloco_lease_keeper_up", ALONE] == 1)
@@ -65,6 +67,7 @@ async def test_a_standby_also_exports_that_redis_does_not_answer(
     assert shown(process)["diloco_leader", ALONE] == 0
 
 
+@pytest.mark.asyncio
 async def test_standbys_are_shown_with_what_they_lack() -> None:
     replication = pb.ReplicationStatus(
         mode="one",
@@ -89,6 +92,7 @@ async def test_standbys_are_shown_with_what_they_lack() -> None:
     assert scrape("diloco_lease_seconds") == 2.5
 
 
+@pytest.mark.asyncio
 async def test_leased_data_is_shown_as_the_status_has_it() -> None:
     data = pb.DataStatus(
         mode="leases", epoch=2, num_free=10, num_leased=5, num_merged=100, num_returned=3

@@ -65,8 +65,8 @@ async def test_a_leader_with_a_full_disk_releases_the_lease_to_another(
     lease_store: LeaseStoreFixture,
 ) -> None:
     store = FullDisk()
-    full, _ = lease_store.process("full", store=store)
-    other, _ = lease_store.process("other")
+    full, _ = lease_store.process("full", store=store, run=RUN)
+    other, _ = lease_store.process("other", run=RUN)
     lease_store.names(full, other)
     lease_store.start(full)
     await until(lambda: "letting another in-sync store lead first: DISK_FULL" in full.waits[1])
@@ -83,7 +83,7 @@ async def test_the_only_store_in_sync_begins_once_its_disk_has_room(
     lease_store: LeaseStoreFixture,
 ) -> None:
     store = FullDisk()
-    alone, _ = lease_store.process("alone", store=store)
+    alone, _ = lease_store.process("alone", store=store, run=RUN)
     lease_store.names(alone)
     lease_store.start(alone)
     await until(lambda: lease_store.server.term > 4)
@@ -96,8 +96,8 @@ async def test_the_only_store_in_sync_begins_once_its_disk_has_room(
 async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    waiting, lease = lease_store.process("waiting", lease=UnansweredLease)
-    other, _ = lease_store.process("other")
+    waiting, lease = lease_store.process("waiting", lease=UnansweredLease, run=RUN)
+    other, _ = lease_store.process("other", run=RUN)
     lease_store.names(waiting, other)
     lease_store.start(waiting)
     await until(
@@ -114,9 +114,9 @@ async def test_a_term_is_served_only_after_the_in_sync_set_is_written(
 async def test_a_leader_that_loses_redis_before_serving_steps_down(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    cut_off, lease = lease_store.process("cut-off", lease=UnansweredLease)
+    cut_off, lease = lease_store.process("cut-off", lease=UnansweredLease, run=RUN)
     lease.deaf = "altogether"  # type: ignore[attr-defined]
-    other, _ = lease_store.process("other")
+    other, _ = lease_store.process("other", run=RUN)
     lease_store.names(cut_off, other)
     lease_store.start(cut_off)
     await until(lambda: lease_store.server.term > 4)
@@ -130,7 +130,7 @@ async def test_a_leader_that_loses_redis_before_serving_steps_down(
 async def test_a_leader_waiting_for_redis_stops_at_once(
     lease_store: LeaseStoreFixture,
 ) -> None:
-    waiting, lease = lease_store.process("waiting", lease=UnansweredLease)
+    waiting, lease = lease_store.process("waiting", lease=UnansweredLease, run=RUN)
     lease_store.names(waiting)
     lease_store.start(waiting)
     await until(lambda: waiting.waits[0] == "beginning")
@@ -161,14 +161,15 @@ async def test_a_leader_keeps_its_lease_while_a_slow_store_begins_the_term(
                 await may_begin.wait()
             return await outcome
 
-    slow, _ = lease_store.process("slow", store=SlowStore())
-    other, _ = lease_store.process("other")
+    slow, _ = lease_store.process("slow", store=SlowStore(), run=RUN)
+    other, _ = lease_store.process("other", run=RUN)
     object.__setattr__(slow.node._resources, "store_runner", SlowRunner())
     lease_store.names(slow, other)
     lease_store.start(slow)
     try:
         await until(is_beginning.is_set)
-        term, three_leases_later = lease_store.server.term, lease_store.server.clock() + 1.2
+        term = lease_store.server.term
+        three_leases_later = lease_store.server.clock() + 3 * RUN.lease_timeout_s
         lease_store.start(other)
         await until(lambda: slow.leadership.core.held_until > three_leases_later)
         assert not slow.leads
