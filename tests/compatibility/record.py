@@ -210,6 +210,13 @@ def record_states(_source: Source, target: Path) -> None:
     record(target / "states.tar.xz")
 
 
+def record_scripts(_source: Source, target: Path) -> None:
+    """Stores and checkpoints with data positions, trainers' counts and the account of work."""
+    from tests.compatibility.record_scripts import record
+
+    record(target / "scripts")
+
+
 def record_tapes(source: Source, target: Path) -> None:
     """Real runs on leased data, of learners with three speeds and of two sites with relays."""
     shutil.copy(ROOT / "LICENSE", ".")
@@ -333,6 +340,7 @@ _PARTS = {
     "tapes": record_tapes,
     "branch": record_branch,
     "states": record_states,
+    "scripts": record_scripts,
 }
 _LARGE_PARTS = ("files", "shards", "index", "branch")
 
