@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility import stored
-from tests.compatibility.versions import OLDEST, ROOT, TODAY, Source, in_ci
+from tests.compatibility.versions import OLDEST, ROOT, TODAY, Source, in_ci, releases_from
 
 pytestmark = pytest.mark.integration
 
@@ -141,4 +141,4 @@ def test_a_released_script_trains_and_stops_in_a_run_with_total_tokens(sources, 
         result = json.loads((run / f"{name}.json").read_text())
         assert result["loss_after"] < result["loss_before"]
         is_named = f"{name}: SCHEDULE_NOT_FITTED" in (run / "synchronizer.log").read_text()
-        assert is_named == (name == "released")
+        assert is_named == (sources[name].release in releases_from(OLDEST, "0.4.0"))
