@@ -1,4 +1,4 @@
-"""The event queue of the simulator in ``scale/``: callbacks in order of virtual time and rank."""
+"""The event queue of the simulator: callbacks in order of virtual time and rank."""
 
 from __future__ import annotations
 
