@@ -16,6 +16,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from learner_client.automatic import guesses_among
+from learner_client.automatic.bases import attach_all
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -40,6 +41,7 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
+from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import Session, View
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
@@ -90,10 +92,13 @@ class Learner(Participant):
         merged_buffers: names or patterns, such as ``*.codebook``, of the persistent buffers that
             are learned without gradients. They are averaged over the learners once per full sync.
         weight_copies: a mapping or function from a parameter to its copies, master weights first.
-            Needed if the optimizer or loop keeps copies that the library cannot find.
-        check_updates: whether to raise an error if the loop keeps undoing the fleet's updates,
-            and to restore the published copy if it loads weights that the model had earlier.
-            ``strict`` restores it whenever the weights are replaced between two steps.
+            Needed if the optimizer or loop keeps copies under a name that the library does not
+            know. Giving the parameter itself declares that it has none.
+        check_updates: turns the guesses ``stale_weights`` and ``undone_updates`` on or off,
+            whatever ``automatic`` says. The first restores the published copy if the script loads
+            weights that this process had earlier, or a whole other model before its first step in
+            a trained run; with ``strict``, after any replacement of the weights. The second raises
+            an error if the loop keeps undoing the fleet's updates.
         inner_state: the inner optimizer's state, which is sent to recovering peers.
         recover: the source of the inner state at the start. ``peer`` asks another learner, unless
             the own checkpoint is as good. ``checkpoint`` asks only if there is none. ``params``
@@ -182,6 +187,8 @@ class Learner(Participant):
         snapshots: SnapshotDirectory | str | Path | Url | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
     ) -> None:
+        if isinstance(model, ModuleParameters) and model.check_updates is not None:
+            check_updates = model.check_updates
         options = LearnerOptions(
             learner_id=learner_id,
             mode=mode,
@@ -232,17 +239,19 @@ class Learner(Participant):
                 model,
                 embedding_names=own_names(model, embedding_names),
                 frozen_weights=options.frozen_weights,
-                check_updates=check_updates or "stale_weights" in options.behaviors,
+                check_updates=check_updates,
                 **copies,
             )
-        if isinstance(model, ModuleParameters):
-            self._transfers = model.transfers
         registry = None
         if (inner_state := inner_state or hooks.inner_state) is not None:
             module = model.module if isinstance(model, ModuleParameters) else None
             registry = Registry(
                 module, inner_state, stateful, self._position, copies["weight_copies"]
             )
+        if isinstance(model, ModuleParameters):
+            self._transfers = model.transfers
+            attach_all(self._guesses, model, None if registry is None else registry.copies)
+            check_undeclared_copies(model, self._script.warn)
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)
         self.metrics, self.trace = self._root.metrics, self._root.exchange.trace

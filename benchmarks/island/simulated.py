@@ -31,6 +31,7 @@ from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import OptimizerState, TrainingState
+from learner_client.automatic.replicas import ReplicaCheck
 from learner_client.data.position import DataPosition
 from learner_client.island.frames import frame_of, value_of
 from learner_client.island.handle_table import HandleTable
@@ -40,6 +41,7 @@ from learner_client.island.registry import IslandRegistry
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.safetensors_io import noted, notes_of
 from learner_client.model.tensors import local_tensor
+from learner_client.private_names import log_warning
 
 PHASES = ("start", "checkpoint", "restore", "donation")
 _MAIN = Path("a.safetensors")
@@ -195,6 +197,7 @@ def registry_of(
     calls: Any = SimpleNamespace(rank=ranks.rank, world_size=ranks.world_size, held=HandleTable())
     vars(calls).update(jobs={}, transfers={}, in_order=contextlib.nullcontext, run=_nothing)
     parameters = IslandParameters(ranks, calls, model, optimizers=[optimizer], **options)
+    ReplicaCheck(parameters, (), log_warning)  # By default, an island pays for it too.
     own = model, OptimizerState(model, optimizer), None, DataPosition(), None
     return IslandRegistry(ranks, calls, parameters, *own)
 

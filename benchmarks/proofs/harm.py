@@ -34,7 +34,7 @@ from benchmarks.quality.report import table_of
 from benchmarks.quality.runs import DENSE
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
-from learner_client.model.replacement import ReplacementCheck
+from learner_client.automatic.stale_weights import ReplacementCheck
 from learner_client.train.corpus import Corpus, open_corpus
 from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings

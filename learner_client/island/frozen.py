@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Mapping
 
 import torch
@@ -18,8 +19,10 @@ from learner_client.island.ranks import Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters
-from learner_client.model.tensors import local_tensor
+from learner_client.model.tensors import local_tensor, spread_elements
 from learner_client.model.views import View
+
+_LOG = logging.getLogger(__name__)
 
 
 class IslandFrozen:
@@ -43,6 +46,7 @@ class IslandFrozen:
                     self._whole[name] = list(columns)[name_index]
             elif name in model.specs:  # Others cannot be read.
                 self._spread.append(self._spread_tensor(name))
+        _warn_of_frozen(ranks, own, model)
         self._stream: ByteStream | None = None
         calls.jobs |= {"hash whole": self._hash_whole, "hash spread": self._hash_spread}
 
@@ -94,3 +98,29 @@ def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:
 
 def _digests(tensors: Mapping[str, torch.Tensor]) -> Message:
     return Message({name: (digest_of_weights(x) or b"").hex() for name, x in tensors.items()})
+
+
+def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
+    """The join does not overwrite frozen weights that the run only compares. A collective."""
+    fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
+    rows, _ = ranks.share_distinct(
+        [
+            (x, repr(model.boxes[x]), _digest_of(own.named[x]))
+            for x in fixed
+            if model.has_replicas(x)
+        ]
+    )
+    firsts: dict[tuple[str, str], str] = {}
+    for name, box, digest in (x for row in rows for x in row) if ranks.is_root else ():
+        if digest and firsts.setdefault((model.name_of(name), box), digest) != digest:
+            _LOG.warning(
+                "the frozen parameter %r differs between the ranks, and is not made equal; "
+                'load it on every rank, or pass frozen_weights="shared"',
+                model.name_of(name),
+            )
+            return
+
+
+def _digest_of(tensor: torch.Tensor) -> str:
+    is_offloaded = not local_tensor(tensor).untyped_storage().nbytes()
+    return "" if is_offloaded else (digest_of_weights(spread_elements(tensor)) or b"").hex()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import fields
 from typing import Any, Literal, TypeVar
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -20,6 +20,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.automatic import guesses_among
+from learner_client.automatic.bases import IslandGuess, attach_all
 from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import describe
 from learner_client.core.connection import State
@@ -46,6 +47,7 @@ from learner_client.services import termination
 from learner_client.services.hooks import StepHooks, optimizer_options
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import ScriptWarning
+from learner_client.services.undeclared_copies import check_undeclared_copies
 from learner_client.session import CLOSE_S, Session, View
 
 _LOG = logging.getLogger(__name__)
@@ -91,7 +93,7 @@ class Island(Participant):
         embedding_names: as for ``Learner``, with the names of the whole model.
         frozen_weights: as for ``Learner``.
         weight_copies: as for ``Learner``, for this rank.
-        check_updates: as for ``Learner``. It also verifies that replicas stay equal.
+        check_updates: as for ``Learner``. It also switches the guess ``equal_replicas``.
         inner_state: as for ``Learner``, for this rank.
         stateful: as for ``Learner``, for this rank.
         labels: as for ``Learner``. The number of ranks is added.
@@ -184,16 +186,15 @@ class Island(Participant):
                 ranks,
                 self._calls,
                 module,
-                parts=parts_of(model),
                 embedding_names=own_names(module, embedding_names),
                 tied_weights=tied_weights,
                 batches=given,
                 search=search_of(resolved),
                 frozen_weights=resolved.frozen_weights,
-                check_updates=check_updates or "stale_weights" in resolved.behaviors,
+                check_updates=check_updates,
                 **copies,
             )
-            self._transfers = self._parameters.transfers
+            self._transfers = self._parameters.own.transfers
             blocks = blocks_in(module)
             self._batches = batches = given or find_batches(ranks, parts_of(model), None, blocks)
             own = next(index for index, each in enumerate(batches) if ranks.rank in each)
@@ -204,11 +205,21 @@ class Island(Participant):
             if (local := inner_state or hooks.inner_state) is not None:
                 states = module, local, stateful, self._position, copies["weight_copies"]
                 self._registry = IslandRegistry(ranks, self._calls, self._parameters, *states)
+            self._attach_guesses(parts_of(model))
             self._calls.serve()
             self._has_checkpoints = ranks.on_root(
                 lambda: self._open_session(self._parameters, self._registry)
             )
             on_failure.pop_all()
+
+    def _attach_guesses(self, parts: Sequence[nn.Module]) -> None:
+        own = self._parameters.own
+        saved = None if self._registry is None else self._registry.copies
+        attach_all(self._guesses, own, saved)
+        check_undeclared_copies(own, self._script.warn)
+        self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]
+        for guess in self._island_guesses:
+            guess.attach_island(self._parameters, parts)
 
     @property
     def metrics(self) -> LearnerCollector | None:
@@ -261,7 +272,6 @@ class Island(Participant):
 
     def _leave(self, reason: str, timeout_s: float = CLOSE_S) -> None:
         self._saves_at_stop = False
-        self._parameters.replicas.close()
         try:
             super()._leave(reason, timeout_s)
         finally:
@@ -281,7 +291,7 @@ class Island(Participant):
         self.data.note_failure()
 
     def _align_copies(self) -> None:
-        self._parameters.align_copies(is_final=self.finished)
+        self._parameters.own.align_copies(is_final=self.finished)
 
     @property
     def _view(self) -> View:
@@ -296,31 +306,32 @@ class Island(Participant):
             lambda: (work(self._root), self._state()), may_wait=True
         )
         self._take_state(state)
-        self._parameters.replicas.look_ahead()
+        self._after_call()
         return result
 
     def _send_step(self, step: Step, note: Note, warnings: list[ScriptWarning]) -> bool:
         self._settle()
         starts = None if note.starts == self._sent_starts else note.starts
         self._sent_starts = note.starts
-        replicas = self._parameters.replicas
         row = (
             step,
             termination.is_requested(),
             (starts, note.places),
             warnings,
-            replicas.after_step(),
+            [guess.describe_step() for guess in self._island_guesses],
         )
         is_terminated = self._take_state(self._ranks.reduce("step", row, self._step_on_root))
-        replicas.look_ahead()
+        self._after_call()
         return is_terminated
 
+    def _after_call(self) -> None:
+        for guess in self._island_guesses:
+            guess.after_call()
+
     def _step_on_root(self, rows: Sequence[Any]) -> dict[str, Any] | None:
-        steps, requests, notes, warnings, samples = zip(*rows, strict=True)
-        if message := self._parameters.replicas.judge(samples):
-            self._root.warn(Reason.STATE_NOT_MERGED, message)
-        if self._parameters.replicas.is_undecided:
-            self._root.exchange.withhold_step()
+        steps, requests, notes, warnings, descriptions = zip(*rows, strict=True)
+        for index, guess in enumerate(self._island_guesses):
+            guess.judge_step([x[index] for x in descriptions])
         for rank, (starts, places) in enumerate(notes):
             self._notes[rank] = Note(starts or self._notes[rank].starts, places)
         # SIGTERM reaches the ranks at different times, or only some, but all stop at one step.

@@ -20,7 +20,6 @@ from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
 from learner_client.island.mover import FragmentMover
 from learner_client.island.ranks import Ranks
-from learner_client.island.replicas import ReplicaCheck
 from learner_client.island.saved_copies import IslandCopies
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel
@@ -42,7 +41,6 @@ class IslandParameters(DividedModel):
         ranks: the island's ranks.
         calls: their background channel.
         model: this rank's module, without DDP's wrapper.
-        parts: the modules that the script calls, with their wrappers.
         embedding_names: as for ``Island``.
         tied_weights: as for ``Island``.
         batches: see ``WholeModel``.
@@ -51,12 +49,11 @@ class IslandParameters(DividedModel):
 
     Attributes:
         model: the whole model.
-        replicas: verifies the tensors that several ranks hold.
+        ranks: as given.
+        own: this rank's parameters.
         carrier: encodes and updates the fragments on all ranks.
         saved_copies: takes the published copies into checkpoints and back.
-        replacement: as in ``ModuleParameters``. Only rank 0 checks, on its own shards.
-        align_copies: as in ``ModuleParameters``. Every rank calls it for itself.
-        transfers: as in ``ModuleParameters``, for this rank.
+        observers: those of ``own``. Only rank 0 shows them its steps.
         export_names: how exports name the tensors of all ranks.
 
     Raises:
@@ -69,13 +66,13 @@ class IslandParameters(DividedModel):
         calls: Calls,
         model: nn.Module,
         *,
-        parts: Sequence[nn.Module] = (),
         embedding_names: Collection[str] | None = None,
         tied_weights: Iterable[Sequence[str]] = (),
         batches: Sequence[Sequence[int]] | None = None,
         search: Search | None = None,
         **options: Any,  # noqa: ANN401 - passed to ModuleParameters
     ) -> None:
+        self.ranks = ranks
         self._calls = calls
         self.buffers = IslandBuffers(ranks, model)
         self._fsdp = [x for x in model.modules() if isinstance(x, FSDPModule)]
@@ -88,9 +85,8 @@ class IslandParameters(DividedModel):
             named = model.named_parameters(remove_duplicate=False)
             names = {whole_name(plain_name(x)) for x, _ in named}
             options["embedding_names"] = [x for x in embedding_names if plain_name(x) in names]
-        self._own = own = ranks.on_each(lambda: ModuleParameters(model, **options))
-        self.replacement, self.align_copies = own.replacement, own.align_copies
-        self.transfers = own.transfers
+        self.own = own = ranks.on_each(lambda: ModuleParameters(model, **options))
+        self.observers = own.observers
         self.model = WholeModel(
             ranks,
             own,
@@ -98,8 +94,6 @@ class IslandParameters(DividedModel):
             embedding_names=embedding_names or (),
             batches=batches,
         )
-        is_checked = bool(options.get("check_updates", True))
-        self.replicas = ReplicaCheck(ranks, own, self.model, parts, is_on=is_checked)
         described, _ = ranks.share_distinct(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
@@ -133,4 +127,4 @@ class IslandParameters(DividedModel):
         """See ``KnowsModel``. It also raises the error that has broken the background channel."""
         if self._calls.failure is not None:
             raise self._calls.failure
-        self._own.check_step(layout)
+        self.own.check_step(layout)

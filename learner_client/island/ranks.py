@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, cast
 import torch.distributed as dist
 import xxhash
 
+from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.core.rank_table import RankTable, V, split_row
 from learner_client.island.frames import (
@@ -63,6 +64,7 @@ class Ranks:
             )
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
         self.timeout_s = timeout_s
+        open_files.raise_limit()  # Each other rank takes up to five sockets.
         self.group = self.new_group()
         self._star = self.new_star()
         self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}

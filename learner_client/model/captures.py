@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
 
 from learner_client.core.learner_core import AnswerPush, Stamp
 from learner_client.model.handles import Published
+
+Veto = Callable[[], bool]
+"""Returns whether a copy must not be pushed. A background thread calls it, so it may wait."""
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
@@ -19,14 +22,13 @@ class Capture:
         stamp: identifies when the copy was made.
         num_readers: pushes that are reading it. Its memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
-        is_stale: waits for the device, and returns whether the copy is of weights that the next
-            boundary undoes. None if that was ruled out before the copy.
+        vetoes: a push asks them first, and declines the pull if one of them objects.
     """
 
     stamp: Stamp
     num_readers: int = 0
     is_current: bool = True
-    is_stale: Callable[[], bool] | None = None
+    vetoes: Sequence[Veto] = ()
 
 
 @dataclass(slots=True, kw_only=True)

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import TensorSpec
 from learner_client.model.devices import is_capturing
+from learner_client.model.views import whole_name
 
 CHECK_EVERY: Final = 32
 """Inner steps between two walks over the model, which take time in proportion to its modules."""
 TENSORS_PER_STEP: Final = 128
 """The most tensors that these walks visit per step, on average. More make them rarer."""
+SHAPES_PER_STEP: Final = 1024
+"""The same for the check of shapes, which is cheap enough for each step of an ordinary model."""
 
 _ISLAND: Final = "several ranks take part as one island, see docs/islands.md"
 
@@ -44,6 +48,25 @@ def check_all_merged(model: nn.Module, merged: Container[int]) -> None:
                 "and would never be merged; create all parameters before the Learner, and begin "
                 'the run with frozen_weights="shared" if some are unfrozen later',
                 tensor=name,
+            )
+
+
+def check_shapes(
+    names: Iterable[str], named: Mapping[str, nn.Parameter], specs: Mapping[str, TensorSpec]
+) -> None:
+    """Checks that some parameters still have the shapes of their specs.
+
+    Raises:
+        UsageError: ``LAYOUT_MISMATCH``, naming the first that has not.
+    """
+    for name in names:
+        if named[name].shape != specs[name].shape:
+            raise UsageError(
+                Reason.LAYOUT_MISMATCH,
+                f"parameter {whole_name(name)!r} changed its shape from {specs[name].shape} to "
+                f"{tuple(named[name].shape)} after the Learner was made, and a run's shapes are "
+                "fixed; resize it before the Learner, or export the model and begin a new run",
+                tensor=whole_name(name),
             )
 
 

@@ -8,14 +8,20 @@ from typing import Final, Literal, Protocol, runtime_checkable
 
 import torch
 from torch import nn
-from torch.optim import LBFGS, Optimizer
+from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import Fragment, Layout, Piece, Role, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import HostCapture
-from learner_client.model.checks import CHECK_EVERY, TENSORS_PER_STEP, check_all_merged
+from learner_client.model.checks import (
+    CHECK_EVERY,
+    SHAPES_PER_STEP,
+    TENSORS_PER_STEP,
+    check_all_merged,
+    check_shapes,
+)
 from learner_client.model.copying import pack
 from learner_client.model.frozen import (
     can_share,
@@ -23,12 +29,11 @@ from learner_client.model.frozen import (
     digest_of_weights,
     shares_frozen,
 )
+from learner_client.model.observers import WeightObserver
 from learner_client.model.regions import Region, Regions
-from learner_client.model.replacement import ReplacementCheck
-from learner_client.model.survival import SurvivalCheck
 from learner_client.model.tensors import local_tensor
 from learner_client.model.transfers import Transfers
-from learner_client.model.views import is_source, whole_name
+from learner_client.model.views import whole_name
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_checkpoint_wrapped_module"})
@@ -91,7 +96,7 @@ class StagesAhead(Protocol):
 class KnowsModel(Protocol):
     """Optional methods of ``Parameters`` that need the model itself."""
 
-    replacement: ReplacementCheck
+    observers: list[WeightObserver]
 
     def frozen_tensors(self) -> tuple[FrozenTensor, ...]:
         """Describes the frozen parameters for the join; reads all their values once."""
@@ -112,7 +117,7 @@ class ModuleParameters:
         optimizers: searched for copies of the weights, which are updated with the parameters.
         weight_copies: as for ``Learner``.
         frozen_weights: as for ``Learner``.
-        check_updates: as for ``Learner``.
+        check_updates: as for ``Learner``, whose argument it replaces.
 
     Attributes:
         specs: the spec of every parameter that a layout may hold, trainable or frozen, by name.
@@ -120,7 +125,11 @@ class ModuleParameters:
         frozen: the frozen parameters that learners compare, by name.
         shares_frozen: whether a new run is to merge those too.
         module: the model.
-        replacement: detects weights that were replaced from outside.
+        optimizers: as given.
+        frozen_weights: as given.
+        check_updates: as given.
+        copies: finds the copies of the weights.
+        observers: they see each write, and a learner shows them each step.
         transfers: moves the weights between their devices and the host.
 
     Raises:
@@ -136,7 +145,7 @@ class ModuleParameters:
         optimizers: Sequence[Optimizer] = (),
         weight_copies: WeightCopiesAdapter | None = None,
         frozen_weights: str | None = None,
-        check_updates: bool | Literal["strict"] = True,
+        check_updates: bool | Literal["strict"] | None = None,
     ) -> None:
         check_frozen_mode(frozen_weights)
         if isinstance(check_updates, str) and check_updates != "strict":
@@ -169,19 +178,14 @@ class ModuleParameters:
         self.shares_frozen = shares_frozen(
             frozen_weights, model, names, has_optimizer=bool(optimizers)
         )
-        self._copies = WeightCopies(optimizers, weight_copies)
+        self.copies = WeightCopies(optimizers, weight_copies)
         self._with_master: dict[int, set[str]] = {}
-        # An L-BFGS step is a whole minimization, which may well return to the previous point.
-        is_checked = check_updates and not any(isinstance(x, LBFGS) for x in optimizers)
-        self.replacement = ReplacementCheck(
-            [p for p in merged if is_checked and p.requires_grad and is_source(p)],
-            [p for p in mergeable if not p.requires_grad and frozen_weights != "local"],
-            lambda p: self._copies.of(p).master if p.dtype.itemsize < 4 else None,
-            is_strict=check_updates == "strict",
-        )
-        self._survival = SurvivalCheck(self.replacement.warn_once) if is_checked else None
+        self.optimizers = optimizers
+        self.frozen_weights = frozen_weights
+        self.check_updates = check_updates
+        self.observers: list[WeightObserver] = []
         self._num_steps = 0
-        self._merged: set[int] | None = None
+        self._merged: dict[int, str] | None = None
         self._regions: dict[int, tuple[Fragment, Regions]] = {}
         self.transfers = Transfers(merged)
 
@@ -210,22 +214,22 @@ class ModuleParameters:
         if self._merged is None:
             # A pipeline stage has only some of the tensors, and tied ones under another name.
             names = {name for spec in layout.tensors for name in (spec.name, *spec.aliases)}
-            self._merged = {id(x) for k, x in self.named.items() if whole_name(k) in names}
+            self._merged = {id(x): k for k, x in self.named.items() if whole_name(k) in names}
+        if self._num_steps % (1 + len(self.named) // SHAPES_PER_STEP) == 0:
+            check_shapes(self._merged.values(), self.named, self.specs)
         if self._num_steps % max(CHECK_EVERY, len(self.named) // TENSORS_PER_STEP) == 0:
             check_all_merged(self.module, self._merged)
         self._num_steps += 1
-        if self._survival is not None:
-            self._survival.on_step()
 
     def weights(self, name: str) -> torch.Tensor:
         """Returns this rank's master weights of a parameter, or else its local tensor."""
         parameter = self.named[name]
-        master = self._copies.of(parameter).master
+        master = self.copies.of(parameter).master
         return local_tensor(parameter) if master is None else master
 
     def weights_in(self, regions: Regions) -> list[torch.Tensor]:
         """Returns the `weights` of each region, for use under ``no_grad``."""
-        if not self._copies.may_exist(regions.parameters):
+        if not self.copies.may_exist(regions.parameters):
             return regions.within(regions.parameters)
         return regions.within([self.weights(name) for name, _ in regions.all])
 
@@ -236,13 +240,13 @@ class ModuleParameters:
         """Yields `weights_in`, and propagates the block's writes to all their copies."""
         if not isinstance(regions, Regions):
             regions = Regions(regions, self.named)
-        self._copies.refresh()
-        self._watch(fragment, regions)
+        check_shapes(regions.names, self.named, self.specs)
+        self.copies.refresh()
         self._with_master[fragment] = set()
-        has_copies = self._copies.may_exist(regions.parameters)
+        has_copies = self.copies.may_exist(regions.parameters)
         pending = []
         for name, index in regions.all if has_copies else ():
-            master, others = self._copies.of(self.named[name])
+            master, others = self.copies.of(self.named[name])
             if master is not None:
                 self._with_master[fragment].add(name)
             if master is not None or others:
@@ -250,19 +254,19 @@ class ModuleParameters:
                 weights = self.weights(name)[index]
                 before = weights.clone() if others else weights
                 pending.append((target, weights, before, [other[index] for other in others]))
-        with self.replacement.own_write(regions.parameters):
+        with contextlib.ExitStack() as observed:
+            for observer in self.observers:
+                observed.enter_context(observer.around_write(fragment, regions))
             yield self.weights_in(regions) if has_copies else regions.within(regions.parameters)
             self.transfers.copy([(target, weights) for target, weights, *_ in pending])
             for _, weights, before, others in pending:
                 for other in others:
                     _shift(other, before, weights)
-        if self._survival is not None:
-            self._survival.after_write()
 
     def align_copies(self, *, is_final: bool) -> None:
         """Applies `WeightCopies.align` to this rank's parameters, once they are the published."""
         for parameter in self.named.values():
-            self._copies.align(parameter, is_final=is_final)
+            self.copies.align(parameter, is_final=is_final)
 
     @torch.no_grad()
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
@@ -314,15 +318,6 @@ class ModuleParameters:
             regions = [(piece.tensor, _index(piece)) for piece in fragment.pieces]
             known = self._regions[fragment.index] = fragment, Regions(regions, self.named)
         return known[1]
-
-    def _watch(self, fragment: int, regions: Regions) -> None:
-        held = ((region, self.named[region[0]]) for region in regions.by_size)
-        largest = next((region for region, x in held if x.requires_grad and is_source(x)), None)
-        if self._survival is not None and largest is not None:
-            name, index = largest
-            self._survival.before_write(
-                fragment, regions.names, name, lambda: local_tensor(self.named[name])[index]
-            )
 
 
 def _index(piece: Piece) -> tuple[slice, ...]:

@@ -9,21 +9,20 @@ That keeps each learner's own distance from the weights, until `WeightCopies.ali
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.model.devices import LateCopy
 from learner_client.model.optimizers import MASTER_GROUPS, layers_of
 from learner_client.model.subclasses import is_encoded
-from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.tensors import local_tensor
 from learner_client.model.views import View
 
-_Copies = Tensor | Sequence[Tensor] | None
+_Copies = Tensor | Sequence[Tensor | None] | None
 WeightCopiesAdapter = Mapping[Tensor, _Copies] | Callable[[Tensor], _Copies]
 """Gives the tensors that hold a parameter's weights, its master weights first; None for none."""
 
@@ -35,9 +34,6 @@ _SCHEDULE_FREE_KEYS: Final = frozenset({"x", "y", "z"})
 # MADGRAD, D-Adaptation and Prodigy measure their progress from these.
 KNOWN_KEYS: Final = _EVALUATION_KEYS | {"x0", "p0"}
 _FULL_PRECISION: Final = (torch.float32, torch.float64)
-_NUM_COMPARED: Final = 8
-_MAX_DISTANCE: Final = 0.25
-"""State whose squared distance from the weights is below this share of their variance is a copy."""
 
 
 class Copies(NamedTuple):
@@ -47,26 +43,46 @@ class Copies(NamedTuple):
     others: list[Tensor]
 
 
+class CopyFinder(Protocol):
+    """Finds copies in the optimizers' state that are neither declared nor known by their keys."""
+
+    def search(self, *, has_grown: bool) -> None:
+        """Takes a turn to look at the state; ``has_grown`` says whether some of it is new."""
+
+    def refresh(self) -> None:
+        """Takes up the results of a search that have arrived from a device."""
+
+    def has_found(self) -> bool:
+        """Whether `copies_of` may yield anything."""
+
+    def copies_of(self, parameter: Tensor, known: Container[int]) -> Iterator[tuple[Tensor, bool]]:
+        """Yields each copy whose address is not known, and whether it holds master weights."""
+
+
 class WeightCopies:
     """Looks up the copies of a parameter in optimizers, or through the user's adapter.
 
-    State is recognized by its key where that is known, else by being close to the weights.
+    State is recognized by the keys that optimizers are known to use for it.
 
     Args:
         optimizers: the optimizers that train the model; they may be wrappers.
         adapter: replaces the search for every parameter for which it returns something.
+
+    Attributes:
+        adapter: as given.
+        layers: the optimizers and all that they wrap.
+        finder: adds further copies, for the parameters that the adapter leaves out.
     """
 
     def __init__(
         self, optimizers: Sequence[Optimizer] = (), adapter: WeightCopiesAdapter | None = None
     ) -> None:
-        self._adapter = adapter
-        self._layers = [layer for optimizer in optimizers for layer in layers_of(optimizer)]
-        self._is_master: dict[tuple[int, str], bool] = {}
+        self.adapter = adapter
+        self.layers = [layer for optimizer in optimizers for layer in layers_of(optimizer)]
+        self.finder: CopyFinder | None = None
         self._grouped: dict[Tensor, Tensor] = {}
         self._sizes: list[tuple[int, ...]] = []
         self._num_refreshes = 0
-        self._unread: dict[tuple[int, str], LateCopy] = {}
 
     def of(self, parameter: Tensor) -> Copies:
         """Returns the copies of a parameter as they are now.
@@ -76,7 +92,7 @@ class WeightCopies:
         """
         if isinstance(parameter, View):
             return self._of_view(parameter)
-        found = list(self._from_adapter(parameter)) or list(self._from_optimizers(parameter))
+        found = list(self._from_adapter(parameter)) or self._from_optimizers(parameter)
         if not found:
             return Copies(None, [])
         local = local_tensor(parameter)
@@ -94,12 +110,14 @@ class WeightCopies:
 
     def may_exist(self, parameters: Sequence[Tensor]) -> bool:
         """Whether any of these parameters may have a copy. It is far cheaper than `of` for each."""
-        if self._adapter is not None or self._grouped or self._is_master:
+        if self.adapter is not None or self._grouped:
+            return True
+        if self.finder is not None and self.finder.has_found():
             return True
         return View in map(type, parameters) or any(
             "master" in str(key) or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
-            for layer in self._layers
-            for key in set[str]().union(*filter(None, map(_state_of(layer).get, parameters)))
+            for layer in self.layers
+            for key in set[str]().union(*filter(None, map(state_of(layer).get, parameters)))
         )
 
     def align(self, parameter: Tensor, *, is_final: bool) -> None:
@@ -115,10 +133,10 @@ class WeightCopies:
         master, others = self.of(parameter)
         chosen = {
             local_tensor(value).data_ptr()
-            for layer in self._layers
-            for key, value in _state_of(layer).get(parameter, {}).items()
+            for layer in self.layers
+            for key, value in state_of(layer).get(parameter, {}).items()
             if (is_final or _gives_evaluation_weights(layer, key))
-            and _fits(value, parameter)
+            and fits(value, parameter)
             and not is_encoded(value)
         }
         for copy in others:
@@ -128,26 +146,16 @@ class WeightCopies:
     def refresh(self) -> None:
         """Searches the optimizers when their state has grown, and otherwise ever more rarely."""
         self._num_refreshes += 1
-        sizes = [_sizes_of(layer) for layer in self._layers]
+        sizes = [_sizes_of(layer) for layer in self.layers]
         has_grown = sizes != self._sizes
         self._sizes = sizes
         if has_grown or self._num_refreshes.bit_count() == 1:
-            self._sample_state()
-        # New state may be a copy that this very update must reach, which is worth a wait.
-        for key in [k for k, x in self._unread.items() if has_grown or x.is_ready()]:
-            samples = self._unread.pop(key).result()
-            pairs = list(zip(samples[::2], samples[1::2], strict=True))
-            if _are_close(pairs):
-                self._is_master[key] = _are_masters(pairs)
-
-    def _sample_state(self) -> None:
-        for index, layer in enumerate(self._layers):
-            self._grouped |= _grouped_masters(layer)
-            # The copies in PyTorch's own optimizers are all in KNOWN_KEYS.
-            if not type(layer).__module__.startswith("torch.optim."):
-                for key, pairs in _candidates(layer).items():
-                    if (index, key) not in self._is_master:
-                        self._unread[index, key] = LateCopy(x for pair in pairs for x in pair)
+            for layer in self.layers:
+                self._grouped |= _grouped_masters(layer)
+            if self.finder is not None:
+                self.finder.search(has_grown=has_grown)
+        if self.finder is not None:
+            self.finder.refresh()
 
     def _of_view(self, view: View) -> Copies:
         if view.stepped is None:
@@ -157,28 +165,33 @@ class WeightCopies:
         return Copies(None if master is None else view.cut(master), list(map(view.cut, others)))
 
     def _from_adapter(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
-        for index, copy in enumerate(adapted_copies(self._adapter, parameter)):
-            if not _fits(copy, parameter):
+        for index, copy in enumerate(adapted_copies(self.adapter, parameter)):
+            if not fits(copy, parameter):
                 raise UsageError(
                     Reason.CONFIG_INVALID,
                     f"weight_copies gives a {copy.dtype} tensor of shape {tuple(copy.shape)} for a "
                     f"parameter of shape {tuple(parameter.shape)}; return a floating-point view "
                     "of just that parameter's weights",
                 )
-            yield copy, index == 0 and _is_more_precise(copy, parameter)
+            yield copy, index == 0 and is_more_precise(copy, parameter)
 
-    def _from_optimizers(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
+    def _from_optimizers(self, parameter: Tensor) -> list[tuple[Tensor, bool]]:
+        found = list(self._from_keys(parameter))
+        if self.finder is not None and self.finder.has_found():
+            known = {local_tensor(x).data_ptr() for x in (parameter, *(x for x, _ in found))}
+            found += self.finder.copies_of(parameter, known)
+        return found
+
+    def _from_keys(self, parameter: Tensor) -> Iterator[tuple[Tensor, bool]]:
         if parameter in self._grouped:
             yield self._grouped[parameter], True
-        for index, layer in enumerate(self._layers):
-            for key, value in _state_of(layer).get(parameter, {}).items():
-                if "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION:
-                    is_master: bool | None = True
-                elif key in KNOWN_KEYS or _gives_evaluation_weights(layer, key):
-                    is_master = False
-                else:
-                    is_master = self._is_master.get((index, key))
-                if is_master is not None and _fits(value, parameter):
+        for layer in self.layers:
+            for key, value in state_of(layer).get(parameter, {}).items():
+                is_master = (
+                    "master" in str(key) and getattr(value, "dtype", None) in _FULL_PRECISION
+                )
+                is_known = is_master or key in KNOWN_KEYS or _gives_evaluation_weights(layer, key)
+                if is_known and fits(value, parameter):
                     yield value, is_master
 
 
@@ -187,7 +200,7 @@ def adapted_copies(adapter: WeightCopiesAdapter | None, parameter: Tensor) -> Se
     if adapter is None:
         return ()
     given = adapter.get(parameter) if isinstance(adapter, Mapping) else adapter(parameter)
-    return [given] if isinstance(given, Tensor) else given or ()
+    return [given] if isinstance(given, Tensor) else [x for x in given or () if x is not None]
 
 
 def _gives_evaluation_weights(optimizer: Optimizer, key: str) -> bool:
@@ -195,12 +208,18 @@ def _gives_evaluation_weights(optimizer: Optimizer, key: str) -> bool:
     return key in (_SCHEDULE_FREE_KEYS if is_schedule_free else _EVALUATION_KEYS)
 
 
-def _state_of(optimizer: Optimizer) -> Mapping[Tensor, Mapping[str, Tensor]]:
+def has_unknown_keys(optimizer: Optimizer) -> bool:
+    """Whether an optimizer may have copies beyond `KNOWN_KEYS`. PyTorch's own have none."""
+    return not type(optimizer).__module__.startswith("torch.optim.")
+
+
+def state_of(optimizer: Optimizer) -> Mapping[Tensor, Mapping[str, Tensor]]:
+    """Returns an optimizer's state by parameter; a wrapper may have none."""
     return getattr(optimizer, "state", {})
 
 
 def _sizes_of(optimizer: Optimizer) -> tuple[int, ...]:
-    state = _state_of(optimizer)
+    state = state_of(optimizer)
     first = next(iter(state.values()), None)
     num_groups = len(getattr(optimizer, "param_groups", ()))
     return num_groups, len(state), len(first) if isinstance(first, Mapping) else 0
@@ -213,45 +232,17 @@ def _grouped_masters(optimizer: Optimizer) -> dict[Tensor, Tensor]:
         if (master_groups := getattr(optimizer, name, None))
         for group, masters in zip(optimizer.param_groups, master_groups, strict=False)
         for parameter, master in zip(group["params"], masters["params"], strict=False)
-        if _fits(master, parameter)
+        if fits(master, parameter)
     }
 
 
-def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
-    """Returns, by state key, samples of state and weights of the largest parameters."""
-    state = _state_of(optimizer)
-    parameters = [key for key in state if isinstance(key, Tensor) and local_tensor(key).numel()]
-    parameters.sort(key=Tensor.numel, reverse=True)
-    candidates: dict[str, list[tuple[Tensor, Tensor]]] = {}
-    for parameter in parameters:
-        for key, value in state[parameter].items():
-            is_wanted = len(candidates.get(key, ())) < _NUM_COMPARED
-            # Quantized state cannot be sampled, and is too coarse to hold the weights.
-            if is_wanted and _fits(value, parameter) and not is_encoded(value):
-                weights = local_tensor(parameter)
-                pair = sample_of(local_tensor(value).view(weights.shape)), sample_of(weights)
-                candidates.setdefault(key, []).append(pair)
-    return candidates
-
-
-def _are_close(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
-    # Against the variance, not the norm: constant state must not pass for constant weights.
-    distance = sum(float((x.float() - w.float()).square().sum()) for x, w in pairs)
-    variance = sum(float((w.float() - w.float().mean()).square().sum()) for _, w in pairs)
-    return distance < _MAX_DISTANCE * variance
-
-
-def _are_masters(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
-    return any(_is_more_precise(x, w) for x, w in pairs) and all(
-        torch.equal(x.to(w.dtype), w) for x, w in pairs
-    )
-
-
-def _is_more_precise(copy: Tensor, parameter: Tensor) -> bool:
+def is_more_precise(copy: Tensor, parameter: Tensor) -> bool:
+    """Whether a copy has a wider dtype than its parameter."""
     return copy.dtype.itemsize > parameter.dtype.itemsize
 
 
-def _fits(value: object, parameter: Tensor) -> bool:
+def fits(value: object, parameter: Tensor) -> bool:
+    """Whether a value could hold this rank's weights of a parameter."""
     if not isinstance(value, Tensor) or not value.is_floating_point():
         return False
     copy, local = local_tensor(value), local_tensor(parameter)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from torch import Tensor
@@ -15,7 +15,7 @@ from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Published
-from learner_client.model.replacement import ReplacementCheck
+from learner_client.model.observers import WeightObserver
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Update
 
@@ -40,7 +40,7 @@ class Boundary:
         learner_id: for log lines.
         model: reads and writes the fragments.
         exchange: shared with the background thread.
-        replacement: the model's check for stale weights, if it has one.
+        observers: they may veto the copies.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class Boundary:
         learner_id: str,
         model: ModelAccess,
         exchange: Exchange,
-        replacement: ReplacementCheck | None,
+        observers: Sequence[WeightObserver],
     ) -> None:
         self._learner_id = learner_id
         self._model = model
         self._exchange = exchange
-        self._replacement = replacement
+        self._observers = observers
         self._cut: SnapshotCut | None = None
 
     def cross(
@@ -114,8 +114,7 @@ class Boundary:
         """Copies the fragments that the synchronizer will pull next."""
         for capture in self._exchange.to_copy():
             self._model.capture(self._layout().fragments[capture.stamp.fragment], capture)
-            if self._replacement is not None:
-                capture.is_stale = self._replacement.doubt()
+            capture.vetoes = [veto for x in self._observers if (veto := x.pending_veto())]
             # This drops the fragment's earlier copy, whose pinned memory the next one reuses.
             self._exchange.offer_copy(capture)
 

@@ -232,10 +232,10 @@ class Pusher:
         stamp = work.answer.stamp
         pull = work.answer.pull
         try:
-            is_stale = work.capture.is_stale
-            if is_stale is not None and await link.runtime.offload(is_stale):
-                self._withdraw(pull, stamp)
-                return
+            for veto in work.capture.vetoes:
+                if await link.runtime.offload(veto):
+                    self._withdraw(pull, stamp)
+                    return
             residual = self._feedback.take(
                 pull.fragment, term=pull.term, base_step=stamp.base.global_step
             )
@@ -281,7 +281,7 @@ class Pusher:
             )
 
     def _withdraw(self, pull: PullRequest, stamp: Stamp) -> None:
-        """Declines a pull whose copy has turned out to be stale."""
+        """Declines a pull whose copy was vetoed."""
         self._link.exchange.on_push_result(stamp, accepted=False, outcome=str(Reason.NOT_READY))
         declined = synchronizer_pb2.PullDeclined(
             global_step=pull.global_step, fragment=pull.fragment, reason=Reason.NOT_READY

@@ -13,12 +13,18 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 from benchmarks.harness import standin
 from learner_client import Island, Learner, OptimizerState, UsageError
-from learner_client.model.replacement import ReplacementCheck
+from learner_client.automatic.stale_weights import ReplacementCheck
 from learner_client.state.exchange import Exchange
 from tests.support.tiers import for_release
 
 pytestmark = pytest.mark.integration
-GUARDS = ("replacement.py", "survival.py", "frozen_changes.py", "weight_copies.py", "devices.py")
+GUARDS = (
+    "stale_weights.py",
+    "undone_updates.py",
+    "frozen_changes.py",
+    "weight_copies.py",
+    "devices.py",
+)
 
 
 def make_model():

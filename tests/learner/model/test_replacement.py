@@ -49,7 +49,8 @@ def train(change, at, *, is_hooked=True, **options):
             descend(model, optimizer)
             if not is_hooked:
                 learner.step(num_tokens=1)
-    warnings = [reason for reason, _ in learner._session.exchange.warnings.take()]
+    [leave] = run.service.leaves
+    warnings = [warning.reason for warning in leave.warnings]
     return warnings, torch.equal(flat(model), published)
 
 
@@ -74,6 +75,31 @@ def test_ordinary_changes_between_steps_are_kept(change):
 
 def test_the_check_can_be_turned_off():
     assert train(load, [3], check_updates=False) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("check_updates", "automatic", "expected"),
+    [
+        (None, "all", ([True], False)),
+        (None, "declared", ([], False)),
+        (False, "all", ([], False)),
+        ("strict", "none", ([True], True)),
+    ],
+)
+def test_the_argument_of_given_parameters_beats_the_setting(check_updates, automatic, expected):
+    model = make_model()
+    published, optimizer = flat(model), torch.optim.AdamW(model.parameters())
+    parameters = ModuleParameters(model, check_updates=check_updates)
+    with (
+        served() as run,
+        Learner(parameters, address=run.address, learner_id="a", automatic=automatic) as learner,
+    ):
+        load(model)
+        descend(model, optimizer)
+        learner.step(num_tokens=1)
+    [leave] = run.service.leaves
+    names_switch = ["-stale_weights" in warning.message for warning in leave.warnings]
+    assert (names_switch, torch.equal(flat(model), published)) == expected
 
 
 def test_an_unknown_mode_is_refused():
@@ -285,3 +311,16 @@ async def test_a_restart_may_edit_the_trained_weights_but_not_load_others(change
         restarted.step()
         assert torch.equal(flat(restarted.model), published) is not is_kept
     assert ("are kept" if is_kept else "was restored") in caplog.text
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_changed", [False, True])
+async def test_a_last_checkpoint_whose_progress_is_discarded_gets_a_warning(
+    is_changed, tmp_path, caplog
+):
+    script = Script()
+    async with make_learner(script.service, script.model, checkpoints=tmp_path, **script.hooked):
+        script.step()
+        if is_changed:
+            load(script.model)
+    assert caplog.text.count("a restart discards the local progress") == is_changed

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from learner_client import UsageError
-from learner_client.model.survival import SurvivalCheck
+from learner_client.automatic.undone_updates import SurvivalCheck
 
 
 def prune(weight, first):

@@ -12,6 +12,7 @@ from benchmarks.harness.polling import until
 from learner_client import ModuleParameters, OptimizerState, UsageError
 from tests.support.learner.learner_kit import (
     NAME,
+    alone,
     descend,
     flat,
     make_learner,
@@ -178,6 +179,61 @@ async def test_other_copies_keep_their_distance_from_the_weights(key):
         torch.testing.assert_close(distances(), before, atol=1e-6, rtol=0)
 
 
+@pytest.mark.parametrize(
+    ("how", "is_moved", "num_warnings"),
+    [("guessed", True, 1), ("a copy", True, 0), ("no copy", False, 0), ("declared", False, 0)],
+)
+async def test_state_that_moves_because_of_its_values_gets_one_warning(
+    how, is_moved, num_warnings, caplog
+):
+    model = make_model()
+    optimizer = Lookahead(SGD(model.parameters(), 0.1))
+    anchor = optimizer.state[model[0].weight]["anchor"]
+    first = anchor.clone()
+    options = {
+        "a copy": {"weight_copies": lambda p: [p, optimizer.state[p]["anchor"]]},
+        "no copy": {"weight_copies": lambda p: p},
+        "declared": {"automatic": "declared"},
+    }.get(how, {})
+    async with joined(model, optimizer, **options) as (learner, service):
+        for fragment in range(4):
+            await publish(learner, service, fragment + 1, fragment)
+            for _ in range(2):
+                descend(model, optimizer)
+    assert torch.equal(anchor, first) is not is_moved
+    assert len(caplog.messages) == num_warnings
+    assert all("'anchor' of Lookahead" in x and "-weight_copies" in x for x in caplog.messages)
+
+
+@pytest.mark.parametrize(("key", "num_warnings"), [("master", 0), ("unknown_key", 1)])
+async def test_without_guesses_master_weights_are_known_by_key_or_reported(
+    key, num_warnings, caplog
+):
+    model = make_model(dtype=torch.bfloat16)
+    optimizer = Drifting(model.parameters(), key)
+    async with joined(model, optimizer, automatic="declared") as (learner, service):
+        for _ in range(6):
+            optimizer.step()
+        published = await publish(learner, service, 1)
+        for _ in range(2):
+            optimizer.step()
+        is_kept = torch.equal(fragment_of(model, service), (published + STEP).bfloat16().float())
+    assert (is_kept, len(caplog.messages)) == (not num_warnings, num_warnings)
+    assert all(f"{key!r} of Drifting" in x and "weight_copies=" in x for x in caplog.messages)
+
+
+async def test_a_checkpoint_holds_the_copies_that_a_wrapper_keeps(tmp_path):
+    anchors = []
+    for num_steps in (3, 0):
+        model = make_model(num_steps)
+        optimizer = Lookahead(SGD(model.parameters(), 0.1))
+        with alone(model, optimizer, checkpoints=tmp_path):
+            for _ in range(num_steps):
+                descend(model, optimizer)
+        anchors.append(optimizer.state[model[0].weight]["anchor"])
+    torch.testing.assert_close(*anchors)
+
+
 class AdamWScheduleFree(Optimizer):
     """Has the state of its namesake: the parameters lie between ``z`` and the averaged weights."""
 
@@ -248,8 +304,11 @@ async def test_a_loop_that_undoes_updates_is_stopped_unless_the_check_is_off():
     model = make_model()
     optimizer = Hidden(model.parameters())
     async with joined(model, optimizer) as (learner, service):
-        with pytest.raises(UsageError, match=r"undid 3 updates of '\d.weight'.*weight_copies"):
+        with pytest.raises(
+            UsageError, match=r"undid 3 updates of '\d.weight'.*weight_copies"
+        ) as raised:
             await train_through_updates(learner, service, optimizer.step)
+    assert "-undone_updates" in raised.value.message
     async with joined(model, optimizer, check_updates=False) as (learner, service):
         await train_through_updates(learner, service, optimizer.step)
         assert learner.local_step == 40

@@ -401,7 +401,7 @@ def step_with_attribute(name: str) -> list[int]:
 def warnings_of_frozen_replicas(seed_by_rank: bool) -> list[str]:
     torch.manual_seed(dist.get_rank() * seed_by_rank)
     model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4))
-    with mock.patch("learner_client.island.replicas._LOG") as log:
+    with mock.patch("learner_client.island.frozen._LOG") as log:
         Island(model, mode="local", frozen_weights="fixed").close()
     return [x.args[1] for x in log.warning.call_args_list]
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -10,8 +11,12 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.automatic.bases import UpdateGuess
 from learner_client.model.devices import LateCopy
-from learner_client.model.tensors import sample_of
+from learner_client.model.regions import Regions
+from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.views import is_source
+from learner_client.services.script import Script
 
 _MIN_ELEMENTS: Final = 8
 _SMALL: Final = 0.25
@@ -21,6 +26,42 @@ _FEW_STEPS: Final = 3
 _MAX_UNDONE: Final = 3
 _MIN_PROOFS: Final = 2
 _MAX_PAUSE_STEPS: Final = 64
+
+
+class UndoneUpdates(UpdateGuess):
+    """Runs a `SurvivalCheck` on the largest trained tensor of the fragments that are written."""
+
+    name = "undone_updates"
+
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._check = SurvivalCheck(self._warn_once)
+        self._has_warned = False
+
+    @contextlib.contextmanager
+    def around_write(self, fragment: int, regions: Regions) -> Iterator[None]:
+        """Samples that tensor before and after the write, if a check is due."""
+        assert self.parameters is not None, "attached"
+        named = self.parameters.named
+        held = ((region, named[region[0]]) for region in regions.by_size)
+        largest = next((region for region, x in held if x.requires_grad and is_source(x)), None)
+        if largest is not None:
+            name, index = largest
+            self._check.before_write(
+                fragment, regions.names, name, lambda: local_tensor(named[name])[index]
+            )
+        yield
+        self._check.after_write()
+
+    def on_step(self) -> None:
+        """Continues the check."""
+        with self.naming_switch():
+            self._check.on_step()
+
+    def _warn_once(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self.warn(Reason.WEIGHTS_REPLACED, message)
 
 
 @dataclass(slots=True)

@@ -20,9 +20,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from decoupled_diloco.errors import Reason
+from learner_client.automatic.bases import UpdateGuess
+from learner_client.model.captures import Veto
 from learner_client.model.devices import LateCopy, is_capturing
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.regions import Regions
 from learner_client.model.tensors import NUM_SPREAD, local_tensor, spread_elements
-from learner_client.model.views import View
+from learner_client.model.views import View, is_source
+from learner_client.model.weight_copies import WeightCopies
+from learner_client.services.script import Script
 
 _NUM_TENSORS: Final = 6
 _ROUNDING: Final = 2.0**-8
@@ -43,8 +50,71 @@ _KEPT: Final = (
     "reach the fleet. If it loaded a checkpoint, that sets the fleet back: load it before entering "
     'the learner, or pass check_updates="strict" to have such changes undone'
 )
+_NOT_SAVED: Final = (
+    "the weights have changed since the last optimizer step, as when averaged ones are swapped in, "
+    "so a restart discards the local progress in the last checkpoint; change them after the with "
+    "block, or pass check_updates=False if they are to reach the fleet"
+)
 
-_active: list[ReplacementCheck] = []
+
+class StaleWeights(UpdateGuess):
+    """Discards the local progress when a `ReplacementCheck` finds a stale checkpoint in it."""
+
+    name = "stale_weights"
+
+    def __init__(self, script: Script) -> None:
+        super().__init__(script)
+        self._check = ReplacementCheck([])
+        self._watch = contextlib.ExitStack()
+
+    def attach(self, parameters: ModuleParameters, saved: WeightCopies | None) -> None:
+        """Chooses the weights to follow. In local mode, there is no fleet to set back."""
+        if self.script.options.is_local:
+            return
+        super().attach(parameters, saved)
+        if self.parameters is None:
+            return
+        named = parameters.named.values()
+        self._check = ReplacementCheck(
+            [x for x in named if x.requires_grad and is_source(x)],
+            [x for x in named if not x.requires_grad and parameters.frozen_weights != "local"],
+            lambda x: parameters.copies.of(x).master if x.dtype.itemsize < 4 else None,
+            is_strict=self.script.options.check_updates == "strict",
+            warn=functools.partial(self.warn, Reason.WEIGHTS_REPLACED),
+        )
+
+    def on_join(self) -> None:
+        """Takes the present weights as the fleet's, and hooks all optimizers."""
+        if self.parameters is not None and (session := self.script.session) is not None:
+            # Until the first full sync, all learners may still be loading the run's first weights.
+            is_trained = session.view.global_step >= len(session.status.versions)
+            self._watch.enter_context(self._check.watching(is_trained=is_trained))
+
+    def around_write(
+        self, fragment: int, regions: Regions
+    ) -> contextlib.AbstractContextManager[None]:
+        """Accepts the published values."""
+        return self._check.own_write(regions.parameters)
+
+    def on_step(self) -> None:
+        """Judges this step, or on a device the last one."""
+        if self._check.were_replaced() and self.script.session is not None:
+            self.script.session.discard_progress()
+
+    def pending_veto(self) -> Veto | None:
+        """Keeps weights that the next boundary undoes from leaving the learner."""
+        return self._check.doubt()
+
+    def distrusts_weights(self) -> bool:
+        """Whether the weights have changed since the last step, which a restart must not push."""
+        have_changed, session = self._check.have_changed(), self.script.session
+        if have_changed and session is not None and not session.view.finished:
+            self.warn(Reason.WEIGHTS_REPLACED, _NOT_SAVED)
+        return have_changed
+
+    def on_leave(self) -> None:
+        """Removes the hook."""
+        self._watch.close()
 
 
 class _Change(Enum):
@@ -112,6 +182,7 @@ class ReplacementCheck:
             merges an adapter into them may reset the adapter to its first values.
         master_of: returns a parameter's master weights, if it has any. Those are followed instead.
         is_strict: whether every replacement is to be undone.
+        warn: takes a warning, on the training thread.
     """
 
     def __init__(
@@ -121,6 +192,7 @@ class ReplacementCheck:
         master_of: Callable[[Tensor], Tensor | None] = lambda _: None,
         *,
         is_strict: bool = False,
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
         held = [x for x in trained if local_tensor(x).numel()]
         held = [x for x in held if x.device == held[0].device]
@@ -136,28 +208,23 @@ class ReplacementCheck:
         self._writes: list[tuple[_Sample, _Sample]] = []
         self._at_join: _Sample | None = None
         self._at_first_step: _Sample | None = None
-        self._warnings: list[str] = []
-        self._warned: set[str] = set()
+        self._warn = warn
+        self._has_kept = False
 
     @contextlib.contextmanager
     def watching(self, *, is_trained: bool = False) -> Iterator[None]:
-        """Takes the present weights as the fleet's, and checks them until the block ends.
+        """Takes the present weights as the fleet's, and sees optimizers step until the block ends.
 
         Args:
             is_trained: whether the run has learned something that a checkpoint could set back.
         """
-        _hook_optimizers()
         if self._sampled:
             self._expected = self._sample().values
             self._frozen_at_join = self._sample_frozen()
             self._at_join = self._sample(_NUM_AT_JOIN) if is_trained else None
             self._history.begin(self._expected)
-        _active.append(self)
-        try:
+        with _ALL_OPTIMIZERS.calling(self.before_step):
             yield
-        finally:
-            _active.remove(self)
-            self._expected = None
 
     @contextlib.contextmanager
     def own_write(self, parameters: Iterable[Tensor]) -> Iterator[None]:
@@ -202,8 +269,8 @@ class ReplacementCheck:
             must_restore |= self._catch_up()
         return must_restore
 
-    def doubt(self) -> Callable[[], bool] | None:
-        """Returns the ``is_stale`` of a `Capture` that is made now; None if its step is judged."""
+    def doubt(self) -> Veto | None:
+        """Returns the veto on a copy that is made now; None if its step is judged."""
         return None if self._step is None else self._step.is_stale
 
     def have_changed(self) -> bool:
@@ -211,17 +278,6 @@ class ReplacementCheck:
         if self._expected is None:
             return False
         return self._catch_up() or not torch.equal(self._sample().values, self._expected)
-
-    def warn_once(self, message: str) -> None:
-        """Queues a warning about the script's changes, unless it was given before."""
-        if message not in self._warned:
-            self._warned.add(message)
-            self._warnings.append(message)
-
-    def take_warnings(self) -> list[str]:
-        """Removes and returns the queued warnings."""
-        warnings, self._warnings = self._warnings, []
-        return warnings
 
     def _catch_up(self) -> bool:
         """Records the last step and the writes since. Returns whether that step must be undone."""
@@ -244,10 +300,11 @@ class ReplacementCheck:
         if change is _Change.STALE and (
             self._is_strict or self._sample_frozen() == self._frozen_at_join
         ):
-            self._warnings.append(_UNDONE)
+            self._warn(_UNDONE)
             return True
-        if change is not _Change.SMALL:
-            self.warn_once(_KEPT)
+        if change is not _Change.SMALL and not self._has_kept:
+            self._has_kept = True
+            self._warn(_KEPT)
         if not torch.equal(step.before.values, expected):
             self._history.add(step.before.values)
         self._history.add(step.after.values)
@@ -362,16 +419,37 @@ def _holds(held: Tensor, wanted: Tensor) -> bool:
     return is_plain and 0 <= local_tensor(wanted).data_ptr() - local.data_ptr() < local.nbytes
 
 
-@functools.cache
-def _hook_optimizers() -> None:
+class _GlobalHook:
     """Hooks all optimizers, because a loop that calls ``learner.step`` need not name its own.
 
-    The hook stays, since removing it would break a step that another thread is taking.
+    The learners of a process share one hook, which the last of them removes. Changing PyTorch's
+    table of hooks would break a step that another learner's thread is taking.
     """
 
-    def before_step(optimizer: Optimizer, *_: object) -> None:
-        if not torch.compiler.is_compiling():
-            for check in tuple(_active):
-                check.before_step(optimizer)
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._callbacks: list[Callable[[Optimizer], None]] = []
+        self._installed = contextlib.ExitStack()
 
-    register_optimizer_step_pre_hook(before_step)
+    @contextlib.contextmanager
+    def calling(self, callback: Callable[[Optimizer], None]) -> Iterator[None]:
+        """Calls a function before each optimizer's step, until the block ends."""
+        with self._lock:
+            if not self._callbacks:
+                self._installed.enter_context(register_optimizer_step_pre_hook(self._before_step))
+            self._callbacks.append(callback)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._callbacks.remove(callback)
+                if not self._callbacks:
+                    self._installed.close()
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if not torch.compiler.is_compiling():
+            for callback in tuple(self._callbacks):
+                callback(optimizer)
+
+
+_ALL_OPTIMIZERS: Final = _GlobalHook()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -20,20 +19,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Floats
-from learner_client.island.ranks import GROUP_NAME, Ranks
-from learner_client.island.whole_model import WholeModel
+from learner_client.island.parameters import IslandParameters
+from learner_client.island.ranks import GROUP_NAME
 from learner_client.model.devices import LateCopy
 from learner_client.model.frozen import digest_of_weights
-from learner_client.model.parameters import ModuleParameters
 from learner_client.model.sharding import Holder
-from learner_client.model.tensors import local_tensor, spread_elements
+from learner_client.model.tensors import leaves_of, spread_elements
 from learner_client.model.views import View, whole_name
-
-_LOG: Final = logging.getLogger(__name__)
+from learner_client.private_names import Warn, private_name
 
 _STRICT_STEPS: Final = 4
 """A drift in these first steps is an error. A warm-up may begin with a rate of zero."""
@@ -74,22 +70,15 @@ class ReplicaCheck:
     Creating it is a collective. It leaves out what DTensor or DDP keeps equal.
 
     Args:
-        ranks: the island's ranks.
-        own: this rank's parameters.
-        model: says which rank holds what.
+        parameters: the island's parameters.
         parts: this rank's modules, with their wrappers.
-        is_on: whether to check at all.
+        warn: takes the warning that PyTorch lacks a private name.
     """
 
     def __init__(
-        self,
-        ranks: Ranks,
-        own: ModuleParameters,
-        model: WholeModel,
-        parts: Sequence[nn.Module],
-        *,
-        is_on: bool,
+        self, parameters: IslandParameters, parts: Sequence[nn.Module], warn: Warn
     ) -> None:
+        ranks, own, model = parameters.ranks, parameters.own, parameters.model
         self._ranks = ranks
         self._own = own
         self._parts = parts
@@ -102,7 +91,7 @@ class ReplicaCheck:
         self._ignored = {name for name in plain if own.named[name] in ignored}
         checked = plain if _leads_ddp(parts) else sorted(self._ignored)
         distinct, positions = ranks.share_distinct(
-            [name for name in checked if is_on and model.has_replicas(name)]
+            [name for name in checked if model.has_replicas(name)]
         )
         sets = list(map(set, distinct))
         by_rank = [sets[x] for x in positions]
@@ -122,7 +111,6 @@ class ReplicaCheck:
             for a, b in self._pairs
             if first[a.rank] and first[b.rank] and first[a.rank][a.name] != first[b.rank][b.name]
         ]
-        _warn_of_frozen(ranks, own, model)
         self._may_step_locally = not (is_spread or self._ignored or self._unequal)
         self._suspects: list[Pair] = []
         self._suspected_at = 0
@@ -130,7 +118,7 @@ class ReplicaCheck:
         ranks.orders["follow replicas"] = self._follow
         self._before: Samples = {}
         self._used: Samples = {}
-        self._first_step = _FirstStep()
+        self._first_step = _FirstStep(warn)
         self._hooks = contextlib.ExitStack()
 
     def look_ahead(self) -> None:
@@ -281,8 +269,10 @@ class ReplicaCheck:
 class _FirstStep:
     """Records with which ranks this one communicates, from its first input with gradients on."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn) -> None:
+        self._warn = warn
         self._input = ""
+        self._can_count = True
         self._counts: dict[tuple[int, ...], float] = {}
         self._in_forward: set[int] = set()
         self._after_forward: set[int] = set()
@@ -291,9 +281,9 @@ class _FirstStep:
     def on_input(self, _: nn.Module, *arguments: object) -> None:
         self._after_forward |= self._take_peers()
         if not self._input and torch.is_grad_enabled():
-            tensors = (x for x in tree_leaves(arguments) if type(x) is Tensor)
+            tensors = (x for x in leaves_of(arguments) if type(x) is Tensor)
             self._input = b"".join(digest_of_weights(x) or b"" for x in tensors).hex()
-            self._counts = _count_collectives()
+            self._counts = self._count()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def on_output(self, *_: object) -> None:
@@ -307,8 +297,13 @@ class _FirstStep:
         """Returns the ranks of the groups that have been used since the last call."""
         if not self._input:
             return set()
-        before, self._counts = self._counts, _count_collectives()
+        before, self._counts = self._counts, self._count()
         return {x for group, n in self._counts.items() if n != before.get(group, 0) for x in group}
+
+    def _count(self) -> dict[tuple[int, ...], float]:
+        counts = _count_collectives(self._warn) if self._can_count else None
+        self._can_count = counts is not None
+        return counts or {}
 
 
 def _samples_of(pair: Pair, rows: Sequence[_Row]) -> list[list[Floats]]:
@@ -323,27 +318,6 @@ def _reached(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
         found |= new
         new = {x for each in new for x in peers[each]} - found
     return found
-
-
-def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:
-    """The join does not overwrite frozen weights that the run only compares. A collective."""
-    fixed = [] if own.shares_frozen else [x for x in own.frozen if x in own.named]
-    rows, _ = ranks.share_distinct(
-        [
-            (x, repr(model.boxes[x]), _digest_of(own.named[x]))
-            for x in fixed
-            if model.has_replicas(x)
-        ]
-    )
-    firsts: dict[tuple[str, str], str] = {}
-    for name, box, digest in (x for row in rows for x in row) if ranks.is_root else ():
-        if digest and firsts.setdefault((model.name_of(name), box), digest) != digest:
-            _LOG.warning(
-                "the frozen parameter %r differs between the ranks, and is not made equal; "
-                'load it on every rank, or pass frozen_weights="shared"',
-                model.name_of(name),
-            )
-            return
 
 
 def _leads_ddp(parts: Sequence[nn.Module]) -> bool:
@@ -366,25 +340,27 @@ def _ddp_wrappers(parts: Sequence[nn.Module]) -> list[DistributedDataParallel]:
     return [x for x in wrappers if isinstance(x, DistributedDataParallel)]
 
 
-def _count_collectives() -> dict[tuple[int, ...], float]:
+def _count_collectives(warn: Warn) -> dict[tuple[int, ...], float] | None:
     """Returns the collectives that this process has started in the script's groups, by their ranks.
 
-    A backend that does not count gives NaN, so its group always seems to have been used.
+    A backend that does not count gives NaN, so its group always seems to have been used. The result
+    is None if PyTorch lacks the means.
     """
-    groups: list[Any] = list(dist.distributed_c10d._world.pg_map)
+    without = "shards that get equal gradients pass for replicas"
+    groups = private_name(
+        "torch.distributed.distributed_c10d:_world.pg_map", without=without, warn=warn
+    )
+    counter = "torch.distributed:ProcessGroup._get_sequence_number_for_group"
+    if groups is None or private_name(counter, without=without, warn=warn) is None:
+        return None
     counts = defaultdict[tuple[int, ...], float](float)
-    for group in (x for x in groups if x.group_desc != GROUP_NAME):
+    for group in (x for x in list(groups) if x.group_desc != GROUP_NAME):
         try:
             count = group._get_sequence_number_for_group()
         except RuntimeError:
             count = math.nan
         counts[tuple(dist.get_process_group_ranks(group))] += count
     return counts
-
-
-def _digest_of(tensor: Tensor) -> str:
-    is_offloaded = not local_tensor(tensor).untyped_storage().nbytes()
-    return "" if is_offloaded else (digest_of_weights(spread_elements(tensor)) or b"").hex()
 
 
 def _encoded(values: Tensor) -> str:

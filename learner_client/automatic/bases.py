@@ -1,0 +1,83 @@
+"""The further hooks of the guesses that follow the weights, which exist only after the script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+from torch.optim import LBFGS
+
+from decoupled_diloco.errors import UsageError
+from learner_client.model.observers import WeightObserver
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.weight_copies import WeightCopies
+from learner_client.services.script import Guess
+
+if TYPE_CHECKING:  # DTensor is slow to import, and a single process does not need it.
+    from learner_client.island.parameters import IslandParameters
+
+
+class WeightGuess(Guess):
+    """A guess about the weights or their copies."""
+
+    def attach(self, parameters: ModuleParameters, saved: WeightCopies | None) -> None:
+        """Runs before the join, unless the model is no ``nn.Module``.
+
+        Args:
+            parameters: this rank's parameters.
+            saved: the copies of the weights that go into checkpoints, if the learner saves any.
+        """
+
+    @contextmanager
+    def naming_switch(self) -> Iterator[None]:
+        """Adds the name of this guess and its switch to a ``UsageError`` of the block."""
+        try:
+            yield
+        except UsageError as error:
+            message = (
+                f"{error.message}. This is the guess {self.name}; to turn it off, add -{self.name} "
+                "to automatic or DILOCO_AUTOMATIC"
+            )
+            raise UsageError(error.reason, message, **error.details) from None
+
+
+class UpdateGuess(WeightGuess, WeightObserver):
+    """A guess that observes how the weights move. In an island, it reads rank 0's part."""
+
+    parameters: ModuleParameters | None = None
+    """None unless it observes them."""
+
+    def attach(self, parameters: ModuleParameters, saved: WeightCopies | None) -> None:
+        """Becomes an observer."""
+        # An L-BFGS step is a whole minimization, which may well return to the previous point.
+        if not self.script.rank and not any(isinstance(x, LBFGS) for x in parameters.optimizers):
+            self.parameters = parameters
+            parameters.observers.append(self)
+
+
+class IslandGuess(WeightGuess):
+    """A guess that compares the ranks of an island. A single process never calls these hooks."""
+
+    def attach_island(self, parameters: IslandParameters, parts: Sequence[nn.Module]) -> None:
+        """Runs before the join, and may be a collective. ``parts`` still have their wrappers."""
+
+    def after_call(self) -> None:
+        """Runs after each call that the ranks make together, which may have written updates."""
+
+    def describe_step(self) -> object:
+        """Returns a JSON value about this rank's inner step."""
+        return None
+
+    def judge_step(self, descriptions: Sequence[Any]) -> None:
+        """Takes each rank's value on rank 0, before the step counts. All ranks raise its errors."""
+
+
+def attach_all(
+    guesses: Iterable[Guess], parameters: ModuleParameters, saved: WeightCopies | None
+) -> None:
+    """Calls `WeightGuess.attach` of those guesses that have it."""
+    for guess in guesses:
+        if isinstance(guess, WeightGuess):
+            guess.attach(parameters, saved)

@@ -1,0 +1,61 @@
+"""Stops an island whose plain tensors of one name behave like shards, and not like replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+
+from decoupled_diloco.errors import Reason
+from learner_client.automatic.bases import IslandGuess
+
+if TYPE_CHECKING:
+    from learner_client.automatic.replicas import ReplicaCheck
+    from learner_client.island.parameters import IslandParameters
+
+
+class EqualReplicas(IslandGuess):
+    """Runs a `ReplicaCheck` on all ranks, and withholds the pushes of a step that it may refuse."""
+
+    name = "equal_replicas"
+    _check: ReplicaCheck | None = None
+    _is_joined = False
+
+    def attach_island(self, parameters: IslandParameters, parts: Sequence[nn.Module]) -> None:
+        """Notes which replicas begin with different weights, which the join then overwrites."""
+        from learner_client.automatic.replicas import ReplicaCheck  # noqa: PLC0415 - needs DTensor
+
+        self._check = ReplicaCheck(parameters, parts, self.script.warn)
+
+    def on_join(self) -> None:
+        """Prepares to watch the first step."""
+        self._is_joined = True
+        self.after_call()
+
+    def after_call(self) -> None:
+        """Samples the weights with which the next step begins."""
+        if self._check is not None and self._is_joined:
+            self._check.look_ahead()
+
+    def describe_step(self) -> object:
+        """Returns this rank's samples, if a comparison is due."""
+        return None if self._check is None else self._check.after_step()
+
+    def judge_step(self, descriptions: Sequence[Any]) -> None:
+        """Compares the samples."""
+        check, session = self._check, self.script.session
+        assert check is not None, "in an island"
+        assert session is not None, "on rank 0"
+        with self.naming_switch():
+            message = check.judge(descriptions)
+        if message:
+            self.warn(Reason.STATE_NOT_MERGED, message)
+        if check.is_undecided:
+            session.withhold_step()
+
+    def on_leave(self) -> None:
+        """Removes the hooks on the model."""
+        self._is_joined = False
+        if self._check is not None:
+            self._check.close()

@@ -1,0 +1,127 @@
+"""Takes optimizer state that is close to the weights for a copy of them, which updates move."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decoupled_diloco.errors import Reason
+from learner_client.automatic.bases import WeightGuess
+from learner_client.model import weight_copies
+from learner_client.model.devices import LateCopy
+from learner_client.model.parameters import ModuleParameters
+from learner_client.model.subclasses import is_encoded
+from learner_client.model.tensors import local_tensor, sample_of
+from learner_client.model.weight_copies import fits, has_unknown_keys, is_more_precise, state_of
+
+_NUM_COMPARED: Final = 8
+_MAX_DISTANCE: Final = 0.25
+"""State whose squared distance from the weights is below this share of their variance is a copy."""
+
+
+class WeightCopies(WeightGuess):
+    """Lets updates reach such state on every rank, and lets checkpoints hold it."""
+
+    name = "weight_copies"
+
+    def attach(
+        self, parameters: ModuleParameters, saved: weight_copies.WeightCopies | None
+    ) -> None:
+        """Becomes the finder of further copies."""
+        parameters.copies.finder = _CloseState(parameters.copies.layers, self._on_first_use)
+        if saved is not None:
+            saved.finder = _CloseState(saved.layers, lambda *_: None)
+
+    def _on_first_use(self, optimizer: Optimizer, key: str) -> None:
+        self.warn(
+            Reason.COPIES_GUESSED,
+            f"the state {key!r} of {type(optimizer).__name__} is close to the weights, so the "
+            "fleet's updates move it with them. If it is a copy that they must reach, name it with "
+            "weight_copies=... (docs/training-loop.md). If it must stay as it is, pass "
+            "weight_copies=lambda p: p",
+        )
+
+
+class _CloseState:
+    """A `CopyFinder` that compares samples of each key's state with the weights.
+
+    Args:
+        layers: the optimizers and all that they wrap.
+        on_first_use: takes the optimizer and the key of state that only this finder has given.
+    """
+
+    def __init__(
+        self, layers: Sequence[Optimizer], on_first_use: Callable[[Optimizer, str], None]
+    ) -> None:
+        self._layers = layers
+        self._on_first_use = on_first_use
+        self._is_master: dict[tuple[int, str], bool] = {}
+        self._unread: dict[tuple[int, str], LateCopy] = {}
+        self._used: set[tuple[type, str]] = set()
+
+    def search(self, *, has_grown: bool) -> None:
+        for index, layer in enumerate(self._layers):
+            if has_unknown_keys(layer):
+                for key, pairs in _candidates(layer).items():
+                    if (index, key) not in self._is_master:
+                        self._unread[index, key] = LateCopy(x for pair in pairs for x in pair)
+        # New state may be a copy that this very update must reach, which is worth a wait.
+        if has_grown:
+            self._judge(list(self._unread))
+
+    def refresh(self) -> None:
+        self._judge([key for key, x in self._unread.items() if x.is_ready()])
+
+    def has_found(self) -> bool:
+        return bool(self._is_master)
+
+    def copies_of(self, parameter: Tensor, known: Container[int]) -> Iterator[tuple[Tensor, bool]]:
+        for index, layer in enumerate(self._layers):
+            for key, value in state_of(layer).get(parameter, {}).items():
+                is_copy = (index, key) in self._is_master and fits(value, parameter)
+                if is_copy and local_tensor(value).data_ptr() not in known:
+                    if (type(layer), key) not in self._used:
+                        self._used.add((type(layer), key))
+                        self._on_first_use(layer, key)
+                    yield value, self._is_master[index, key]
+
+    def _judge(self, keys: Sequence[tuple[int, str]]) -> None:
+        for key in keys:
+            samples = self._unread.pop(key).result()
+            pairs = list(zip(samples[::2], samples[1::2], strict=True))
+            if _are_close(pairs):
+                self._is_master[key] = _are_masters(pairs)
+
+
+def _candidates(optimizer: Optimizer) -> dict[str, list[tuple[Tensor, Tensor]]]:
+    """Returns, by state key, samples of state and weights of the largest parameters."""
+    state = state_of(optimizer)
+    parameters = [key for key in state if isinstance(key, Tensor) and local_tensor(key).numel()]
+    parameters.sort(key=Tensor.numel, reverse=True)
+    candidates: dict[str, list[tuple[Tensor, Tensor]]] = {}
+    for parameter in parameters:
+        for key, value in state[parameter].items():
+            is_wanted = len(candidates.get(key, ())) < _NUM_COMPARED
+            # Quantized state cannot be sampled, and is too coarse to hold the weights.
+            if is_wanted and fits(value, parameter) and not is_encoded(value):
+                weights = local_tensor(parameter)
+                pair = sample_of(local_tensor(value).view(weights.shape)), sample_of(weights)
+                candidates.setdefault(key, []).append(pair)
+    return candidates
+
+
+def _are_close(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
+    # Against the variance, not the norm: constant state must not pass for constant weights.
+    distance = sum(float((x.float() - w.float()).square().sum()) for x, w in pairs)
+    variance = sum(float((w.float() - w.float().mean()).square().sum()) for _, w in pairs)
+    return distance < _MAX_DISTANCE * variance
+
+
+def _are_masters(pairs: Sequence[tuple[Tensor, Tensor]]) -> bool:
+    return any(is_more_precise(x, w) for x, w in pairs) and all(
+        torch.equal(x.to(w.dtype), w) for x, w in pairs
+    )

@@ -1,0 +1,36 @@
+"""The interface through which code outside the core follows the weights and holds them back."""
+
+from __future__ import annotations
+
+import contextlib
+
+from learner_client.model.captures import Veto
+from learner_client.model.regions import Regions
+
+
+class WeightObserver:
+    """Sees the core's writes into a model, and each inner step. The training thread calls it.
+
+    It takes effect as an entry of ``ModuleParameters.observers``. In an island, that is on rank 0.
+    """
+
+    def around_write(
+        self, fragment: int, regions: Regions
+    ) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the core writes published values, from the join on."""
+        return contextlib.nullcontext()
+
+    def on_step(self) -> None:
+        """Runs before the core counts a step. It may raise, or call ``Session.discard_progress``.
+
+        Unlike the hooks of a guess, it runs once a sharded model is ready to be read, and all ranks
+        of an island raise its errors.
+        """
+
+    def pending_veto(self) -> Veto | None:
+        """Returns a veto on the copies of this step, if its verdict is still on a device."""
+        return None
+
+    def distrusts_weights(self) -> bool:
+        """Whether a restart is to discard the local progress in the last checkpoint. May wait."""
+        return False

@@ -1,0 +1,65 @@
+"""The state of a learner that a script can ask for."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.endings import RunProgress
+from decoupled_diloco.values.versions import Incarnation
+from learner_client.core.connection import State
+from learner_client.state.exchange import Exchange
+from learner_client.state.grants import Grant
+
+
+class View(NamedTuple):
+    """The state of a learner that has joined. ``Learner`` has a property for each field."""
+
+    finished: bool
+    draining: bool
+    global_step: int
+    progress: RunProgress
+    local_step: int
+    shard: int
+    incarnation: Incarnation
+    settings: RunSettings
+
+
+def grant_of(exchange: Exchange) -> Grant:
+    """Returns the response to the newest join. Raises ``CONFIG_CONFLICT`` before the first."""
+    if exchange.grant is None:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "the learner has not joined; enter it first, and call this inside 'with learner:'",
+        )
+    return exchange.grant
+
+
+def view_of(exchange: Exchange) -> View:
+    """Returns the present state. Raises as `grant_of`."""
+    grant = grant_of(exchange)
+    state = exchange.connection.state
+    progress = exchange.run_progress
+    return View(
+        finished=state is State.FINISHED or progress.is_complete,
+        draining=state is State.DRAINING,
+        global_step=progress.global_step,
+        progress=progress,
+        local_step=exchange.core.local_step,
+        shard=grant.shard,
+        incarnation=grant.incarnation,
+        settings=grant.settings,
+    )
+
+
+def count_not_final(exchange: Exchange) -> int:
+    """Counts the fragments that lack their last update; 0 while the run goes on."""
+    view = view_of(exchange)
+    if not view.finished:
+        return 0
+    # Updates may overtake each other, so the last round's alone proves nothing.
+    steps = [version.global_step for version in exchange.core.versions.values()]
+    last = view.progress.last_step
+    num_final = sum(step > max(last - len(steps), 0) for step in steps)
+    return max(min(last, len(steps)) - num_final, 0)

@@ -1,0 +1,204 @@
+"""Builds the components of a `Session` from the arguments, and connects them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from decoupled_diloco import fault_points
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.rpc.frozen import FrozenTensor
+from learner_client.checkpoint.finder import RunFacts
+from learner_client.checkpoint.registry import Registry
+from learner_client.checkpoint.training_state import TrainingState
+from learner_client.model.module_buffers import buffers_of
+from learner_client.model.observers import WeightObserver
+from learner_client.model.parameters import KnowsModel, Parameters
+from learner_client.model.saved_forms import export_names_of
+from learner_client.monitoring.metrics import LearnerCollector
+from learner_client.monitoring.monitor import Monitor
+from learner_client.monitoring.overhead import OverheadMeter
+from learner_client.options import LearnerOptions
+from learner_client.state.exchange import Exchange
+from learner_client.step.boundary import Boundary
+from learner_client.step.divergence import DivergenceGuard
+from learner_client.sync.buffer_sync import BufferSync
+from learner_client.sync.carrier import DividedModel, carrier_of
+from learner_client.sync.link import Identity
+from learner_client.sync.local import LocalRun
+from learner_client.sync.state_manager import StateManager, StateOptions
+from learner_client.sync.worker import Worker
+from learner_client.transport.leaders import LeaderSearch
+
+
+class ProcessState(NamedTuple):
+    """What the services know of this process. Any thread may call these functions.
+
+    Attributes:
+        idle_seconds: the time since the training thread last progressed; None if it is unknown.
+        is_paused: whether that thread has a reason not to step.
+        is_terminated: whether the process ends because of SIGTERM.
+        stop_signal: the name of a signal that came during training, or an empty string.
+    """
+
+    idle_seconds: Callable[[], float | None]
+    is_paused: Callable[[], bool]
+    is_terminated: Callable[[], bool]
+    stop_signal: Callable[[], str]
+
+
+class Components:
+    """The objects that a session drives. See `Session` for the arguments and errors.
+
+    Attributes:
+        name: the learner's id.
+        exchange: shared with the background thread.
+        boundary: writes updates into the model, and copies fragments out of it.
+        divergence: asks for a restore after NaN steps.
+        buffers: shares the persistent buffers.
+        states: saves and restores.
+        monitor: the journal, the metrics endpoint and the script's callbacks.
+        metrics: the Prometheus collector.
+        search: finds the leader; None in local mode.
+        model: the parameters, if they know their model.
+        observers: those of that model.
+        module: see `Session`.
+        frozen: see `Session`; empty until `open_worker`.
+    """
+
+    search: LeaderSearch | None = None
+    observers: Sequence[WeightObserver]
+    frozen: tuple[FrozenTensor, ...] = ()
+
+    def __init__(
+        self,
+        options: LearnerOptions,
+        parameters: Parameters | DividedModel,
+        registry: Registry | None,
+        *,
+        meter: OverheadMeter,
+        process: ProcessState,
+        training_state: Callable[[], TrainingState] | None,
+    ) -> None:
+        client = options.client
+        address = options.address
+        if not (options.is_local or options.transport):
+            address = address or client.required("address")
+        name = options.learner_id or client.required("learner_id")
+        security = options.load_security()
+        self._options = options
+        self.name = name
+        self._identity = Identity(
+            learner_id=name,
+            run_id=options.run_id or "",
+            site=options.client.site,
+            labels={
+                "pid": str(os.getpid()),
+                "host": socket.gethostname(),
+                **(options.labels or {}),
+            },
+            fingerprints=dict(options.fingerprints or {}),
+        )
+        self.monitor = Monitor(
+            options.journal, options.metrics_address, options.on_change, options.on_move
+        )
+        self.exchange = exchange = Exchange(
+            name,
+            on_change=self.monitor.on_change,
+            is_divided=isinstance(parameters, DividedModel),
+            idle_seconds=process.idle_seconds,
+            is_paused=process.is_paused,
+        )
+        self._carrier = carrier_of(parameters)
+        self.metrics = LearnerCollector(name, exchange, meter, security)
+        self._is_metrics_public = security.insecure or client.is_page_open
+
+        self._parameters = parameters
+        self.model = parameters if isinstance(parameters, KnowsModel) else None
+        self.observers = () if self.model is None else self.model.observers
+        self.boundary = Boundary(name, self._carrier, exchange, self.observers)
+        self.divergence = DivergenceGuard(name, exchange)
+        buffers = buffers_of(parameters, options.merged_buffers or ())
+        shared = None if options.is_local else buffers
+        self.buffers = BufferSync(name, shared, exchange)
+        self.module = None if buffers is None else buffers.module
+        state_options = _state_options(options, registry, training_state)
+        self.states = StateManager(
+            name, exchange, registry, state_options, self.boundary.saved_state
+        )
+
+        if not options.is_local:
+            self.search = LeaderSearch(
+                address,
+                name=name,
+                run_id=self._identity.run_id,
+                security=security,
+                transport=options.transport,
+                connect=options.connect,
+                runtime=options.runtime,
+                on_move=self.monitor.on_move,
+                connections=options.connections or 0,
+            )
+
+    def open_worker(self) -> tuple[Worker | LocalRun, contextlib.ExitStack]:
+        """Returns the unstarted background work, and a stack that ends the monitoring."""
+        environ = self._options.environ
+        if isinstance(environ, Mapping) and fault_points.VARIABLE in environ:
+            fault_points.arm(environ)  # For `diloco chaos run`.
+        with contextlib.ExitStack() as opened:
+            opened.enter_context(
+                self.monitor.running(self.metrics, insecure=self._is_metrics_public)
+            )
+            return self._new_worker(), opened.pop_all()
+
+    def _new_worker(self) -> Worker | LocalRun:
+        self.frozen = frozen = () if self.model is None else self.model.frozen_tensors()
+        if (settings := self._options.settings) is not None:
+            self.states.restore(RunFacts())
+            return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
+        assert self.search is not None, "a learner of a fleet"
+        self.buffers.copy_initial()
+        names = export_names_of(self._parameters)
+        return Worker(
+            exchange=self.exchange,
+            carrier=self._carrier,
+            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
+            search=self.search,
+            runtime=self._options.runtime,
+            states=self.states,
+            buffers=self.buffers,
+        )
+
+
+def _state_options(
+    options: LearnerOptions,
+    registry: Registry | None,
+    training_state: Callable[[], TrainingState] | None,
+) -> StateOptions:
+    client = options.client
+    snapshots = options.snapshots
+    recover = options.recover
+    can_save = registry is not None and registry.can_save
+    for name in () if can_save else ("checkpoints", "resume_from", "stateful"):
+        if getattr(options, name):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"{name} needs an nn.Module and its optimizer; pass the optimizer, or "
+                "inner_state=OptimizerState(model, optimizer)",
+            )
+    return StateOptions(
+        recover=recover if recover is not None else client.recover if registry else "params",
+        checkpoints=client.checkpoints,
+        checkpoint_every_s=client.checkpoint_every_s,
+        resume_from=client.resume_from,
+        snapshots=client.snapshots
+        if snapshots is None and (training_state or can_save)
+        else snapshots,
+        training_state=training_state,
+        join_timeout_s=options.join_timeout_s,
+        stop_timeout_s=0.0 if options.is_local else client.stop_timeout_s,
+    )
