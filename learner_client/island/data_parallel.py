@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from learner_client.island.ranks import Ranks
 from learner_client.model.boxes import Box
 from learner_client.model.views import box_of
 from learner_client.participant import Step
+from learner_client.private_names import log_warning
 
 _DATA_DIMENSION: Final = re.compile(r"dp|data|batch|replica|^ep$", re.IGNORECASE)
 """Matches the names of the mesh dimensions along which ranks read different batches."""
@@ -107,17 +109,34 @@ def _inferred(parts: Sequence[nn.Module], blocks: object) -> list[object]:
     return [index, count, hashlib.sha256(repr((holding, blocks)).encode()).hexdigest()]
 
 
+def _ranks_of(module: Any) -> list[list[int]]:  # noqa: ANN401 - FSDP2's private state
+    """Returns the ranks over which FSDP2 spreads each group of a module's parameters."""
+    try:
+        state = module._get_fsdp_state()
+        # PyTorch 2.11 and earlier have one group of parameters per module.
+        groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+        return [x.mesh_info.mesh.mesh.flatten().tolist() for x in groups if x]
+    except AttributeError as error:
+        _warn_of_unknown_meshes(str(error.name))
+        return []
+
+
+@functools.cache
+def _warn_of_unknown_meshes(name: str) -> None:
+    log_warning(
+        Reason.FEATURE_DISABLED,
+        f"FSDP2 lacks {name} in this version of torch, so only the names of a mesh's dimensions "
+        "tell which ranks share a batch; pass data_parallel=(rank, count) to the Island",
+    )
+
+
 def _places(model: nn.Module) -> Iterator[tuple[int, int]]:
     """Yields this rank's index in each data-parallel group of a model, with the group's size."""
     for module in model.modules():
         if isinstance(module, DistributedDataParallel):
             yield module.process_group.rank(), module.process_group.size()
         elif isinstance(module, FSDPModule):
-            state = module._get_fsdp_state()
-            # PyTorch 2.11 and earlier have one group of parameters per module.
-            groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
-            for group in filter(None, groups):
-                members = group.mesh_info.mesh.mesh.flatten().tolist()
+            for members in _ranks_of(module):
                 yield members.index(dist.get_rank()), len(members)
     for mesh in {x.device_mesh for x in model.parameters() if isinstance(x, DTensor)}:
         index, count = 0, 1

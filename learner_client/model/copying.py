@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from decoupled_diloco import kernels
-from learner_client.model.devices import cut_like
+from learner_client.model.devices import copy_each, cut_like, shortcut
 
 _ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
 """Longer than any tensor. ctypes would otherwise create a type for each length."""
@@ -27,16 +27,20 @@ def pack(tensors: Sequence[torch.Tensor], vector: torch.Tensor) -> None:
     """Copies tensors end to end into a vector."""
     if not _suit_one_call(tensors):
         copy_all(zip(cut_like(vector, tensors), tensors, strict=True))
-    elif tensors[0].is_cpu and len(vector) <= _MAX_JOINED:
-        vector.copy_(torch._utils._flatten_dense_tensors(tensors))  # type: ignore[no-untyped-call]
+    elif (
+        tensors[0].is_cpu
+        and len(vector) <= _MAX_JOINED
+        and (flatten := shortcut("torch._utils:_flatten_dense_tensors"))
+    ):
+        vector.copy_(flatten(tensors))
     else:
-        torch._foreach_copy_(cut_like(vector, tensors), list(tensors))
+        copy_each(cut_like(vector, tensors), list(tensors))
 
 
 def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
     """Undoes `pack`."""
     if _suit_one_call(tensors):
-        torch._foreach_copy_(list(tensors), cut_like(vector, tensors))
+        copy_each(list(tensors), cut_like(vector, tensors))
     else:
         copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
 
@@ -67,7 +71,7 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
     for read, written, *_owners in streamed:
         kernels.copy(read, written)
     for targets, sources in alike.values():
-        torch._foreach_copy_(targets, sources)
+        copy_each(targets, sources)
 
 
 def _is_streamed(tensor: torch.Tensor) -> bool:

@@ -10,10 +10,12 @@ import contextlib
 import functools
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
+
+from learner_client.private_names import private_name
 
 _POLL_S: Final = 0.002
 
@@ -128,16 +130,32 @@ def write_small(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
         sources = [values[i] for i in indices]
         if has_streams(device):
             pinned = pinned_vector(sum(x.numel() for x in group), dtype, device)
-            torch._foreach_copy_(cut_like(pinned, group), sources)
+            copy_each(cut_like(pinned, group), sources)
             sources = cut_like(pinned.to(device, non_blocking=True), group)
-        torch._foreach_copy_(group, sources)
+        copy_each(group, sources)
+
+
+@functools.cache
+def shortcut(path: str) -> Any:  # noqa: ANN401
+    """Returns a private function of PyTorch that treats many tensors in one call, or None."""
+    return private_name(path, without="steps take longer")
+
+
+def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copies each source into its target, if possible in one call."""
+    if copy := shortcut("torch:_foreach_copy_"):
+        copy(targets, sources)
+    else:
+        for target, source in zip(targets, sources, strict=True):
+            target.copy_(source)
 
 
 def cut_like(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
     """Returns consecutive views of a vector, in the shapes of some tensors."""
     sizes = list(map(Tensor.numel, tensors))
-    if all(sizes):  # This is twice as fast, but would lose the shape of an empty tensor.
-        return list(torch._utils._unflatten_dense_tensors(vector, tensors))  # type: ignore[no-untyped-call]
+    # This is twice as fast, but would lose the shape of an empty tensor.
+    if all(sizes) and (unflatten := shortcut("torch._utils:_unflatten_dense_tensors")):
+        return list(unflatten(vector, tensors))
     parts = vector.split_with_sizes(sizes)
     return [part.view_as(x) for part, x in zip(parts, tensors, strict=True)]
 

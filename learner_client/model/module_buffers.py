@@ -20,6 +20,7 @@ from learner_client.errors import some_of
 from learner_client.model.devices import LateCopy, has_streams, write_small
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.tensors import local_tensor
+from learner_client.private_names import has_names
 
 _LOG = logging.getLogger("learner_client")
 
@@ -32,12 +33,20 @@ def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
 
     ``state_dict`` itself is not called: its hooks may rename tensors or start collectives.
     """
+    if not _knows_persistence():
+        return {}
     return {
         plain_name(f"{prefix}.{name}" if prefix else name): buffer
         for prefix, module in model.named_modules(remove_duplicate=False)
         for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False)
         if name not in module._non_persistent_buffers_set
     }
+
+
+@cache
+def _knows_persistence() -> bool:
+    without = "buffers are neither shared nor saved"
+    return has_names(nn.Module(), ["_non_persistent_buffers_set"], "torch", without=without)
 
 
 class ModuleBuffers:

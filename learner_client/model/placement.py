@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from decoupled_diloco.layout.parts import impossible
 from learner_client.model.boxes import AnyBox, Box, whole_box
+from learner_client.model.tensors import local_tensor
 
 _SHARDS: Final = ("Shard", "_StridedShard")
 
@@ -90,7 +91,7 @@ def _box_on_mesh(name: str, tensor: Any) -> Box:  # noqa: ANN401 - a DTensor
         size = -(-(stop - start) // count)  # as torch.chunk, which may leave the last ones empty
         at = start + size * coordinate[cuts[0]]
         box[dim], num_cuts[dim] = (min(at, stop), min(at + size, stop)), num_cuts[dim] * count
-    if left or [stop - start for start, stop in box] != list(tensor._local_tensor.shape):
+    if left or [stop - start for start, stop in box] != list(local_tensor(tensor).shape):
         raise impossible(
             f"parameter {name!r} is placed as {tensor.placements}; an island takes Shard and "
             "Replicate only, also where FSDP2 shards a dimension again",

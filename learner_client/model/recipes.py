@@ -13,13 +13,15 @@ without that code.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+
+from learner_client.model.dispatch import intercepting
+from learner_client.model.tensors import leaves_of
 
 Recipe: TypeAlias = str | dict[str, Any]
 
@@ -82,15 +84,14 @@ class _Origin(NamedTuple):
     sources: frozenset[str]
 
 
-class RecipeRecorder(TorchDispatchMode):
-    """A context in which operations on stand-ins are recorded as recipes.
+class RecipeRecorder:
+    """Records operations on stand-ins as recipes.
 
     Views need no record, because their strides say which elements of a storage they hold. Only the
     operations that fill a new storage are recorded.
     """
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
         self._origins: dict[torch.UntypedStorage, _Origin] = {}
 
     def stand_in(self, name: str, like: Tensor, shape: Sequence[int] | None = None) -> Tensor:
@@ -110,18 +111,22 @@ class RecipeRecorder(TorchDispatchMode):
 
     def sources_of(self, *values: object) -> frozenset[str]:
         """Returns the names of the stand-ins on which values depend."""
-        origins = filter(None, map(self._origin_of, tree_leaves(values)))
+        origins = filter(None, map(self._origin_of, leaves_of(values)))
         return frozenset().union(*(origin.sources for origin in origins))
 
-    def __torch_dispatch__(
-        self,
-        func: torch._ops.OpOverload,
-        types: Sequence[type],
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> object:
+    def recording(self) -> contextlib.AbstractContextManager[object]:
+        """Returns the context in which it records.
+
+        Raises:
+            NotImplementedError: this version of PyTorch lacks the means.
+        """
+        without = "exports have the parameters' names, and not those of state_dict() or PEFT"
+        if (context := intercepting(self._run, without=without)) is None:
+            raise NotImplementedError("this version of torch cannot record operations")
+        return context
+
+    def _run(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Runs an operation, and records the origin of each storage that it writes."""
-        kwargs = kwargs or {}
         if not (sources := self.sources_of(args, kwargs)):
             return func(*args, **kwargs)
         if func in (_aten.clone.default, _aten._to_copy.default):
@@ -135,7 +140,7 @@ class RecipeRecorder(TorchDispatchMode):
             return self._new(result.shape, result.dtype, recipe, sources)
         # In-place views, such as t_, change strides and leave the values alone.
         writes = func._schema.is_mutable and torch.Tag.inplace_view not in func.tags
-        for tensor in tree_leaves(result):
+        for tensor in leaves_of(result):
             if _is_meta(tensor) and (writes or self._origin_of(tensor) is None):
                 self._origins[tensor.untyped_storage()] = _Origin(tensor, None, sources)
         return result

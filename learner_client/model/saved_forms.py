@@ -98,7 +98,8 @@ def _stand_ins(
 
 
 def _customizes_state_dict(module: nn.Module) -> bool:
-    return bool(module._state_dict_hooks) or any(
+    # Without the table of hooks, any module may have some.
+    return bool(getattr(module, "_state_dict_hooks", True)) or any(
         getattr(getattr(module, name), "__func__", None) is not getattr(nn.Module, name)
         for name in ("state_dict", "_save_to_state_dict")
     )
@@ -106,7 +107,11 @@ def _customizes_state_dict(module: nn.Module) -> bool:
 
 def _describe_state_dict(model: nn.Module, shapes: Shapes) -> ExportNames:
     recorder, tensors = RecipeRecorder(), _tensors_of(model)
-    with _standing_in(model, _stand_ins(recorder, tensors, shapes)), torch.no_grad(), recorder:
+    with (
+        _standing_in(model, _stand_ins(recorder, tensors, shapes)),
+        torch.no_grad(),
+        recorder.recording(),
+    ):
         state = model.state_dict()
     kept: set[str] = set()
     added, computed = {}, []
@@ -200,7 +205,7 @@ def _saved_by_peft(
     recorder: RecipeRecorder,
 ) -> dict[str, Recipe]:
     # "auto" would ask the Hub whether the embeddings were resized. Trained ones are added anyway.
-    with torch.no_grad(), recorder:
+    with torch.no_grad(), recorder.recording():
         saved = peft.get_peft_model_state_dict(
             tuned, dict(state), adapter_name=name, save_embedding_layers=False
         )

@@ -16,9 +16,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from learner_client.model import slots
+from learner_client.model.dispatch import intercepting
 from learner_client.model.slots import Forms, Stepped
 from learner_client.model.tensors import local_tensor
 
@@ -50,22 +50,23 @@ class ScalarProbe:
         return self._found[id(group), unclear]
 
 
-class _NoCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
+def _run_alone(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
     """Ends the step at its first collective, for which no other rank would be ready."""
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # noqa: ANN401
-        if "c10d" in func.namespace:
-            raise RuntimeError("a probe does not communicate")
-        return func(*args, **(kwargs or {}))
+    if "c10d" in func.namespace:
+        raise RuntimeError("a probe does not communicate")
+    return func(*args, **kwargs)
 
 
 def _first_state(stepped: Stepped) -> tuple[dict[str, Tensor], Forms]:
     """Returns the state that a step creates for a blank parameter, as far as that step gets."""
+    alone = intercepting(_run_alone, without="the scalars of an old optimizer state are numbers")
+    if alone is None:
+        return {}, {}
     blank = nn.Parameter(torch.zeros_like(local_tensor(stepped.parameter)))
     blank.grad = torch.zeros_like(blank)
     state = defaultdict[Tensor, Any](dict)
     # It is the user's code, called in a way that it may not expect.
-    with contextlib.suppress(Exception), _NoCollectives():  # type: ignore[no-untyped-call]
+    with contextlib.suppress(Exception), alone:
         twin = object.__new__(type(stepped.optimizer))
         vars(twin).update(_detached(vars(stepped.optimizer)))
         vars(twin).pop("step", None)  # A scheduler binds one there, which steps the original.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -11,13 +12,27 @@ from decoupled_diloco.kernels import Floats
 
 _SAMPLES_PER_DIMENSION: Final = 16
 NUM_SPREAD: Final = 64
+_PLAIN: Final = (torch.Tensor, torch.nn.Parameter)
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the same memory outside autograd; of a DTensor, this rank's shard."""
+    if type(tensor) in _PLAIN:
+        return tensor.detach()
     # DTensor is slow to import, and its to_local() is slow to call in every step.
-    local: torch.Tensor = getattr(tensor, "_local_tensor", tensor)
+    local: torch.Tensor | None = getattr(tensor, "_local_tensor", None)
+    if local is None:
+        local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     return local.detach()
+
+
+def leaves_of(value: object) -> Iterator[Any]:
+    """Yields the values in nested lists, tuples and dictionaries."""
+    if isinstance(value, list | tuple | dict):
+        for each in value.values() if isinstance(value, dict) else value:
+            yield from leaves_of(each)
+    else:
+        yield value
 
 
 def bytes_of(tensor: torch.Tensor) -> memoryview:
