@@ -34,7 +34,8 @@ STAMP := $(VENV)/.installed-$(TORCH)
 PROOF_determinism := tests.simulation.determinism_campaign
 PROOF_failover := tests.integration.failover_campaign
 PROOF_fuzz := tests.simulation.fuzz_campaign
-PROOFS := $(sort determinism failover fuzz $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
+PROOF_scripts := tests.learner.scripts_campaign
+PROOFS := $(sort determinism failover fuzz scripts $(subst _,-,$(patsubst benchmarks/proofs/%.py,%,\
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
@@ -284,12 +285,16 @@ released-protos: $(STAMP)
 	@$(BIN)/buf build protos --exclude-source-info --output "protos/released/$$( \
 		$(BIN)/python -c 'from decoupled_diloco.protocol import PROTOCOL_VERSION as v; print(v)').binpb"
 
+PROOF_NEEDS := $(STAMP)
+PROOF_BIN := $(BIN)
+proof-scripts: PROOF_NEEDS := $(LAYER)/.installed
+proof-scripts: PROOF_BIN := $(LAYER)/bin
 proof-%: FORCE
 	@if [[ -z "$(filter $*,$(PROOFS))" ]]; then \
 		echo "error: no proof is called $*; there are: $(or $(PROOFS),none yet)" >&2; exit 64; fi
-	@$(MAKE) --silent --no-print-directory $(STAMP)
+	@$(MAKE) --silent --no-print-directory $(PROOF_NEEDS)
 	@{ $(BIN)/python -m benchmarks.harness.provenance; \
-		$(BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS); } \
+		$(PROOF_BIN)/python -u -m $(or $(PROOF_$*),benchmarks.proofs.$(subst -,_,$*)) $(ARGS); } \
 		| tee benchmarks/proofs/$*$(if $(filter --shards,$(ARGS)),-shards).txt
 
 paper-%: FORCE

@@ -215,7 +215,7 @@ async def test_a_larger_branch_begins_new_data_and_resumes_in_it(tmp_path, caplo
     ("seed", "number"),
     [
         (1, signal.SIGTERM),
-        (2, signal.SIGKILL),
+        pytest.param(2, signal.SIGKILL, marks=pytest.mark.release),
         pytest.param(4, signal.SIGTERM, marks=pytest.mark.release),
         pytest.param(14, signal.SIGKILL, marks=pytest.mark.release),
     ],

@@ -1,0 +1,144 @@
+"""A process that serves one run after another, with the synchronizer of the imported release."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import json
+import logging
+import multiprocessing
+
+from benchmarks.harness.polling import until
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.local.plan import free_ports
+from synchronizer_server.core.events import Tick
+from synchronizer_server.core.pacing import Pace
+from synchronizer_server.server import Server
+from synchronizer_server.settings import ServerSettings
+from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
+
+FORK = multiprocessing.get_context("fork")
+_ROUND_PATIENCE_S = 5.0
+_RUN = {
+    "num_learners": 1,
+    "num_fragments": SYNC_STEPS // ROUND_STEPS,
+    "overlap": 1,
+    "heartbeat_interval_s": 10.0,
+    "sync_interval": SYNC_STEPS,
+    "startup_wait_s": 0.0,
+    "heartbeat_timeout_s": 120.0,
+    "push_floor_s": 60.0,
+}
+
+
+class Hub:
+    """The handle of that process. Forks may use it in turn, because it opens no gRPC channel."""
+
+    def __init__(self):
+        self._pipe, theirs = FORK.Pipe()
+        self._process = FORK.Process(target=self._serve, args=(theirs,), daemon=True)
+        self._process.start()
+        theirs.close()
+
+    def _serve(self, pipe):
+        self._pipe.close()
+        # Rounds follow the clock, which would make a seed unrepeatable. `settle` opens them.
+        Pace.next_opening = lambda _self, _previous, now: now + 3600
+        asyncio.run(_Runs().answer(pipe))
+
+    def _call(self, *request):
+        self._pipe.send(request)
+        return self._pipe.recv()
+
+    @contextlib.contextmanager
+    def serving(self, folder, length):
+        """Serves the run that is stored in a folder, and yields its address."""
+        address = self._call("start", folder, length)
+        try:
+            yield address
+        finally:
+            self._call("stop")
+
+    def restart(self):
+        """Stops the synchronizer, and starts it on the same store and address."""
+        self._call("restart")
+
+    def settle(self, local_step, global_step):
+        """Waits for the report of a step and for a round. Returns the last committed round."""
+        return self._call("settle", local_step, global_step)
+
+
+def warnings_in(folder):
+    """Returns the journal's warnings, once the run has stopped."""
+    events = map(json.loads, (folder / "journal.jsonl").read_text().splitlines())
+    return [event for event in events if event["kind"] == "warning"]
+
+
+class _Runs:
+    async def answer(self, pipe):
+        is_readable = asyncio.Event()
+        asyncio.get_running_loop().add_reader(pipe.fileno(), is_readable.set)
+        with contextlib.suppress(EOFError):
+            while await is_readable.wait():
+                is_readable.clear()
+                if pipe.poll():
+                    name, *arguments = pipe.recv()
+                    pipe.send(await getattr(self, name)(*arguments))
+
+    async def start(self, folder, length):
+        self._run = RunSettings(**_RUN, **length)
+        self._settings = ServerSettings(
+            address=f"127.0.0.1:{free_ports(0)[0]}",
+            store=folder / "store",
+            journal=folder / "journal.jsonl",
+            durability="async",
+            drain_s=0.01,
+            tape="off",
+        )
+        await self._serve()
+        return self._settings.address
+
+    async def _serve(self):
+        server = self._server = Server(self._run, self._settings)
+        self._serving = asyncio.ensure_future(server.serve())
+        await until(lambda: self._serving.done() or (server.node and server.node.assembled))
+        if self._serving.done():
+            self._serving.result()
+        self._engine, self._has_changed = server.node.assembled.engine, asyncio.Event()
+        handle = self._engine.core.handle
+
+        def handle_and_notify(*arguments):
+            self._has_changed.set()
+            return handle(*arguments)
+
+        self._engine.core.handle = handle_and_notify
+
+    async def stop(self):
+        self._server._stopping.set()
+        await self._serving
+        gc.collect()
+
+    async def restart(self):
+        await self.stop()
+        await self._serve()
+
+    async def settle(self, local_step, global_step):
+        state = self._engine.core.state
+        if state.last_opened < global_step:
+            state.opens_at = 0.0
+            self._engine.handle(Tick())
+
+        def is_settled():
+            reported = getattr(state.roster.find("a"), "local_step", 0)
+            return state.complete or (reported >= local_step and state.committed >= global_step)
+
+        # A learner may withhold a push, and the verdict is about its script and not about that.
+        try:
+            async with asyncio.timeout(_ROUND_PATIENCE_S):
+                while not is_settled():
+                    self._has_changed.clear()
+                    await self._has_changed.wait()
+        except TimeoutError:
+            logging.warning("round %d did not follow step %d", global_step, local_step)
+        return state.committed
