@@ -14,7 +14,7 @@ from typing import Final
 
 import numpy as np
 
-from decoupled_diloco import memory
+from decoupled_diloco import memory, open_files
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.files import NO_ROOM, fsync_path
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
@@ -55,11 +55,11 @@ def storage_errors(path: Path, *, num_bytes: int = 0) -> Iterator[None]:
                 path=path,
                 needed_bytes=num_bytes,
             ) from error
-        raise DilocoError(
-            Reason.STORAGE_FAILED,
-            f"{path}: {why}; check that the path is a writable directory on a healthy disk",
-            path=path,
-        ) from error
+        remedy = (
+            open_files.remedy_for(error)
+            or "check that the path is a writable directory on a healthy disk"
+        )
+        raise DilocoError(Reason.STORAGE_FAILED, f"{path}: {why}; {remedy}", path=path) from error
 
 
 def write_atomic(
