@@ -17,7 +17,7 @@ from decoupled_diloco.rpc.extra_connections import (
     DIRECT,
     connections_for,
 )
-from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES
+from decoupled_diloco.rpc.stripes import STRIPE_CHUNK_BYTES, Collector
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from diloco_fleet.chaos.network.proxy import CutKind, Proxies, Way
 from learner_client import Learner
@@ -241,13 +241,21 @@ async def test_a_push_survives_the_loss_of_an_extra_connection(how, monkeypatch)
 @pytest.mark.parametrize("how", CutKind)
 @pytest.mark.asyncio
 async def test_an_update_survives_the_loss_of_an_extra_connection(how, monkeypatch):
+    is_cut, take = asyncio.Event(), Collector.take
+
+    async def take_after_the_cut(*arguments):
+        await is_cut.wait()
+        return await take(*arguments)
+
     monkeypatch.setattr(striped_watch, "PATIENCE_S", 0.2)
     async with seeded() as rig:
+        monkeypatch.setattr(Collector, "take", take_after_the_cut)
         lost = rig.links[2]
         lost.limit(200_000, Way.DOWN)
         watching_ = asyncio.create_task(rig.observer.catch_up())
         await until(lambda: lost.state().bytes_down > 10_000)
         lost.cut(how)
+        is_cut.set()
         rig.check_held(await watching_)
 
 

@@ -320,7 +320,9 @@ async def test_stopping_synchronizer_ends_both_streams() -> None:
     recipient = Recipient(x)
     asked = await a.expect("donate")
     donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
-    await until(lambda: recipient.data)
+    # The chunk can arrive before its write has returned. A stream within a write gets no status.
+    recovery = fleet.engine.recoveries.find(asked.recovery_id)
+    await until(lambda: recipient.data and not recovery._is_writing)
     await fleet.engine.close()
     for error in (await recipient.end(), await donor.end()):
         assert error is not None
