@@ -11,6 +11,7 @@ import ast
 import contextlib
 import inspect
 import linecache
+import sysconfig
 from collections.abc import Iterator, Mapping
 from types import FrameType
 from typing import Final
@@ -20,6 +21,7 @@ from learner_client.services.script import Guess, Script
 
 _STATES: Final = ("finished", "draining")
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+_LIBRARIES: Final = ("<frozen ", sysconfig.get_path("stdlib"))
 
 
 class ScriptEnding(Guess):
@@ -43,22 +45,40 @@ class ScriptEnding(Guess):
             self._lines[path] = linecache.getlines(path)
 
     def _expects_stop(self, learner: object) -> bool:
-        """Whether any calling function `handles_stop`. False if its source is not available."""
-        for frame in _callers():
-            if {*_STATES, "state_dict"}.isdisjoint(frame.f_code.co_names):
-                continue
-            source = "".join(self._lines.get(frame.f_code.co_filename, ()))
-            variables = {**frame.f_globals, **frame.f_locals}
-            with contextlib.suppress(SyntaxError):
-                if handles_stop(source, frame.f_lineno, variables, learner):
-                    self.warn(
-                        Reason.ENDING_GUESSED,
-                        "the code after the with block runs although SIGTERM has cut the training "
-                        "short, because it reads the learner's state. Pass exit_on_sigterm=False "
-                        "if it saves a checkpoint, and True if it saves a final model",
-                    )
-                    return True
+        """Whether any calling function `handles_stop`. It warns unless there is nothing to run."""
+        frames = [(x, "".join(self._lines.get(x.f_code.co_filename, ()))) for x in _callers()]
+        expects_stop = any(_frame_handles_stop(*each, learner) for each in frames)
+        if expects_stop or any(_has_own_code_left(*each) for each in frames):
+            outcome = (
+                "runs, because it seems" if expects_stop else "is skipped, as it does not seem"
+            )
+            self.warn(
+                Reason.ENDING_GUESSED,
+                f"SIGTERM has cut the training short. The code after the with block {outcome} to "
+                "expect that. Pass exit_on_sigterm=False if it saves a checkpoint, and True if it "
+                "saves a final model",
+            )
+        return expects_stop
+
+
+def _frame_handles_stop(frame: FrameType, source: str, learner: object) -> bool:
+    """False if the source is not available."""
+    if {*_STATES, "state_dict"}.isdisjoint(frame.f_code.co_names):
         return False
+    try:
+        return handles_stop(source, frame.f_lineno, {**frame.f_globals, **frame.f_locals}, learner)
+    except SyntaxError:
+        return False
+
+
+def _has_own_code_left(frame: FrameType, source: str) -> bool:
+    """Whether a function of the script itself may have statements after the current one."""
+    if frame.f_code.co_filename.startswith(_LIBRARIES) or "-packages" in frame.f_code.co_filename:
+        return False
+    try:
+        return not source or bool(_nodes_of_scope(source, frame.f_lineno)[1])
+    except SyntaxError:
+        return True
 
 
 def handles_stop(source: str, line: int, variables: Mapping[str, object], learner: object) -> bool:
@@ -75,15 +95,7 @@ def handles_stop(source: str, line: int, variables: Mapping[str, object], learne
     Raises:
         SyntaxError: the source is not Python.
     """
-    tree = ast.parse(source)
-    statements = (x for x in ast.walk(tree) if isinstance(x, ast.stmt))
-    # The walk is breadth first, so the innermost statement comes last.
-    around = [x for x in statements if x.lineno <= line <= (x.end_lineno or 0)]
-    if not around:
-        return False
-    scope: ast.AST = next((x for x in reversed(around) if isinstance(x, _SCOPES)), tree)
-    nodes = list(_own_nodes(scope))
-    later = [x for x in nodes if getattr(x, "lineno", 0) > (around[-1].end_lineno or line)]
+    nodes, later = _nodes_of_scope(source, line)
 
     def holders_of(*members: str) -> set[ast.AST]:
         reads: set[ast.AST] = {
@@ -100,6 +112,19 @@ def handles_stop(source: str, line: int, variables: Mapping[str, object], learne
     tests = (x.test for x in later if isinstance(x, ast.If | ast.IfExp))
     tested = {node for test in tests for node in ast.walk(test)}
     return bool(tested & holders_of(*_STATES) or set(later) & holders_of("state_dict"))
+
+
+def _nodes_of_scope(source: str, line: int) -> tuple[list[ast.AST], list[ast.AST]]:
+    """Returns the nodes of the function around a line, and those after that line's statement."""
+    tree = ast.parse(source)
+    statements = (x for x in ast.walk(tree) if isinstance(x, ast.stmt))
+    # The walk is breadth first, so the innermost statement comes last.
+    around = [x for x in statements if x.lineno <= line <= (x.end_lineno or 0)]
+    if not around:
+        return [], []
+    scope: ast.AST = next((x for x in reversed(around) if isinstance(x, _SCOPES)), tree)
+    nodes = list(_own_nodes(scope))
+    return nodes, [x for x in nodes if getattr(x, "lineno", 0) > (around[-1].end_lineno or line)]
 
 
 def _callers() -> Iterator[FrameType]:

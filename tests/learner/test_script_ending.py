@@ -2,6 +2,7 @@
 
 import contextlib
 import runpy
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -33,7 +34,8 @@ class Stopped(contextlib.AbstractContextManager):
 
     def __exit__(self, *_):
         self.goes_on = self.script.termination.expects_stop(self)
-        assert self.script.session.warn.called == self.goes_on
+        [(_, message)] = (x.args for x in self.script.session.warn.call_args_list)
+        assert ("block runs" if self.goes_on else "block is skipped") in message
 
 
 @pytest.mark.parametrize(
@@ -69,3 +71,15 @@ def test_a_script_without_source_does_not_expect_a_stop():
     learner = Stopped()
     exec("with learner: pass\nif learner.finished: pass", {"learner": learner})
     assert not learner.goes_on
+
+
+@pytest.mark.parametrize(("rest", "is_warned"), [("", False), ("save()", True)])
+def test_skipping_is_a_warning_only_if_there_is_code_to_skip(tmp_path, rest, is_warned):
+    script, path = bare_script(), tmp_path / "train.py"
+    path.write_text(f"guess(script).on_join()\nscript.termination.expects_stop(None)\n{rest}")
+    variables = {"guess": ScriptEnding, "script": script, "save": lambda: None}
+    # A thread has no frames of this test, whose further lines would count too.
+    thread = threading.Thread(target=runpy.run_path, args=(str(path), variables))
+    thread.start()
+    thread.join()
+    assert script.session.warn.called == is_warned
