@@ -7,12 +7,13 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, Protocol, SupportsFloat
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
-from learner_client.checkpoint.schedulers import apply_rates, plain_scheduler
+from learner_client.checkpoint.schedulers import apply_rates, plain_scheduler, set_rates
 from learner_client.core.schedule import Span, position_of
 from learner_client.services.spans import stated_span
 
@@ -171,19 +172,52 @@ class GlobalSchedule:
         if self._left_at is None:
             own = (x for x in self._schedulers if isinstance(x, LRScheduler))
             self._first_states = [(x, x.state_dict()) for x in own]
+            self._drop_loaded_rates(target)
         if target < self._step:  # The run was restored from a snapshot.
-            for scheduler, state in self._first_states:
-                scheduler.load_state_dict(dict(state))
-                apply_rates(scheduler)
+            self._rewind()
         self._step = target
         # One step at a time: most schedulers compute a rate from the one before.
         for step in range(min(self._positions()), target):
-            for scheduler in self._schedulers:
-                if scheduler.last_epoch <= step:
-                    # Suppress PyTorch's warning about skipped rates for a late joiner.
-                    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-                    scheduler.step()
+            self._take_step(step)
         self._left_at = self._positions()
+
+    def _drop_loaded_rates(self, target: int) -> None:
+        """Returns to the first rates if the optimizer has later ones of the same schedule.
+
+        A script may load its optimizer and not its schedulers, which would then decay those rates a
+        second time. Any other rate is the script's choice, and stays.
+        """
+        if not target or any(self._positions()) or len(self._first_states) < len(self._schedulers):
+            return
+        loaded = self._rates()
+        if {x.optimizer: x.get_last_lr() for x in self._schedulers} == loaded:
+            return
+        self._rewind()
+        is_on_schedule = False
+        for step in range(target):
+            self._take_step(step)
+            if is_on_schedule := self._rates() == loaded:
+                break
+        self._rewind()
+        if not is_on_schedule:
+            for optimizer, rates in loaded.items():
+                set_rates(optimizer, rates)
+
+    def _rewind(self) -> None:
+        for scheduler, state in self._first_states:
+            scheduler.load_state_dict(dict(state))
+            apply_rates(scheduler)
+
+    def _take_step(self, step: int) -> None:
+        for scheduler in self._schedulers:
+            if scheduler.last_epoch <= step:
+                # Suppress PyTorch's warning about skipped rates for a late joiner.
+                scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
+                scheduler.step()
+
+    def _rates(self) -> dict[Optimizer, list[float]]:
+        optimizers = (x.optimizer for x in self._schedulers)
+        return {x: [float(group["lr"]) for group in x.param_groups] for x in optimizers}
 
     def _positions(self) -> list[int]:
         return [scheduler.last_epoch for scheduler in self._schedulers]

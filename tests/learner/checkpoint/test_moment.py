@@ -61,6 +61,25 @@ def test_a_schedule_goes_back_with_the_global_step(kind):
     assert len(set(rates.values())) == 4
 
 
+@pytest.mark.parametrize("kind", ["cosine", "sequence"])
+def test_a_loaded_optimizer_does_not_make_a_new_scheduler_decay_twice(kind):
+    first, second = (AdamW(make_model().parameters(), 0.1) for _ in range(2))
+    before, after = (GlobalSchedule(SCHEDULES[kind](x)) for x in (first, second))
+    before.follow(3)
+    second.load_state_dict(first.state_dict())
+    for schedule in (before, after):
+        schedule.follow(4)
+    assert second.param_groups[0]["lr"] == first.param_groups[0]["lr"]
+
+
+def test_a_rate_that_the_script_has_set_after_creating_its_scheduler_stays():
+    optimizer = AdamW(make_model().parameters(), 0.1)
+    schedule = GlobalSchedule(schedulers.ExponentialLR(optimizer, 0.5))
+    optimizer.param_groups[0]["lr"] = 0.08
+    schedule.follow(2)
+    assert optimizer.param_groups[0]["lr"] == 0.02
+
+
 def test_frozen_weights_are_saved_once_training_has_changed_them(tmp_path):
     def run(num_steps, decay):
         model = make_model()
