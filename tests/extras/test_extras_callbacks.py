@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
 from examples.common import SAMPLES, train_step
-from learner_client import Learner, OptimizerState, UsageError, session
+from learner_client import Learner, OptimizerState, UsageError, wiring
 from learner_client.integrations import huggingface, lightning
 from learner_client.integrations.loading import ShardedStream
 from learner_client.sync.state_manager import StateOptions
@@ -321,7 +321,7 @@ def test_recover_comes_from_the_argument_then_the_variable_then_is_peer(
     monkeypatch.setenv("DILOCO_RECOVER", variable)
     modes = []
     monkeypatch.setattr(
-        session,
+        wiring,
         "StateOptions",
         lambda **given: modes.append(given["recover"]) or StateOptions(**given),
     )
