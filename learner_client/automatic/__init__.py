@@ -7,7 +7,6 @@ Each module that `GUESSES` names has one `Guess` class, such as ``ScriptEnding``
 from __future__ import annotations
 
 import importlib
-import importlib.util
 from collections.abc import Collection
 
 from learner_client.config.automatic import GUESSES
@@ -16,8 +15,7 @@ from learner_client.services.script import Guess
 
 def guesses_among(names: Collection[str]) -> list[type[Guess]]:
     """Returns the classes of the selected guesses, in the order in which their hooks run."""
-    present = (x for x in GUESSES if importlib.util.find_spec(f"{__name__}.{x}"))
-    return [_class_of(name) for name in present if name in names]
+    return [_class_of(name) for name in GUESSES if name in names]
 
 
 def _class_of(name: str) -> type[Guess]:

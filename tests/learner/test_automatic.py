@@ -7,8 +7,9 @@ import pytest
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.automatic import guesses_among
 from learner_client.automatic.same_batches import SameBatches
-from learner_client.config.automatic import describe, select
+from learner_client.config.automatic import GUESSES, SERVICES, describe, select
 from learner_client.options import LearnerOptions
 from learner_client.services.termination import Termination
 from tests.support.learner.bare_script import bare_script
@@ -84,6 +85,25 @@ def test_a_missing_private_name_disables_one_feature_with_a_warning(monkeypatch,
     use(script)
     [(reason, message)] = (call.args for call in script.session.warn.call_args_list)
     assert (reason, path in message) == (Reason.FEATURE_DISABLED, True)
+
+
+def test_the_manual_lists_every_behavior_with_its_trigger_effect_and_switch():
+    page = (ROOT / "docs/automatic.md").read_text()
+    services, guesses = page.split("\n## Services\n")[1].split("\n## Guesses\n")
+    for part, names in ((services, SERVICES), (guesses, GUESSES)):
+        sections = dict(re.findall(r"(?s)\n### `(\w+)`\n(.*?)(?=\n### |$)", part))
+        assert tuple(sections) == names
+        for name, text in sections.items():
+            assert re.findall(r"(?m)^\*\*(\w+)\.\*\*", text) == ["Trigger", "Effect", "Switch"]
+            assert f"**Switch.** `-{name}`" in text
+
+
+def test_every_guess_in_the_code_has_a_name_in_the_setting():
+    assert tuple(guess.name for guess in guesses_among(GUESSES)) == GUESSES
+    assert guesses_among(SERVICES) == []
+    sources = (path.read_text() for path in (ROOT / "learner_client").rglob("*.py"))
+    classes = r'(?s)\nclass \w+\(\w*Guess\):.*?\n    name = "(\w+)"'
+    assert sorted(x for text in sources for x in re.findall(classes, text)) == sorted(GUESSES)
 
 
 def enter(context):
