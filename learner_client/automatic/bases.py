@@ -36,10 +36,7 @@ class WeightGuess(Guess):
         try:
             yield
         except UsageError as error:
-            message = (
-                f"{error.message}. This is the guess {self.name}; to turn it off, add -{self.name} "
-                "to automatic or DILOCO_AUTOMATIC"
-            )
+            message = self.with_switch(error.message)
             raise UsageError(error.reason, message, **error.details) from None
 
 

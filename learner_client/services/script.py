@@ -102,8 +102,11 @@ class Guess:
 
     def warn(self, reason: Reason, message: str) -> None:
         """Raises a warning in the run that names this guess and its switch."""
-        self.script.warn(
-            reason,
+        self.script.warn(reason, self.with_switch(message))
+
+    def with_switch(self, message: str) -> str:
+        """Adds the name of this guess and its switch to a message."""
+        return (
             f"{message}. This is the guess {self.name}; to turn it off, add -{self.name} to "
-            "automatic or DILOCO_AUTOMATIC",
+            "automatic or DILOCO_AUTOMATIC"
         )
