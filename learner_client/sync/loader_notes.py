@@ -12,6 +12,8 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.reports import LoaderNotes
 
 _MAX_UNPACKED_BYTES: Final = 1 << 26
+_TOO_LARGE: Final = ("too large",)
+"""No release can read this note, so the next process knows that its shard's record is lost."""
 
 
 class NoteSender:
@@ -29,8 +31,9 @@ class NoteSender:
         if notes.starts != self._starts:
             self._starts, record.starts = notes.starts, _packed(notes.starts)
             self._fits = record.ByteSize() <= MAX_LOADER_RECORD_BYTES
-        if self._fits:
-            step.loaders.CopyFrom(record)
+        if not self._fits:
+            record.starts = record.places = _packed(_TOO_LARGE)
+        step.loaders.CopyFrom(record)
 
 
 def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:

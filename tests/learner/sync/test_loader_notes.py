@@ -1,0 +1,22 @@
+"""A record that is too large for the leader counts as lost, and not as one that never existed."""
+
+import random
+
+from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client.core.reports import LoaderNotes
+from learner_client.data.position import DataPosition
+from learner_client.data.record import Note
+from learner_client.sync.loader_notes import NoteSender, notes_from
+
+
+def test_a_record_that_is_too_large_is_known_to_be_lost():
+    starts = random.Random(0).randbytes(2 * MAX_LOADER_RECORD_BYTES).hex()
+    step, position = pb.InnerStep(), DataPosition()
+    step.clock.own_step = 7
+    NoteSender().add(step, LoaderNotes(7, (starts,), ("{}",)))
+    assert step.ByteSize() < 100
+
+    found = notes_from(step.loaders)
+    position.load_note(found.local_step, Note(found.starts[0], found.places[0]))
+    assert position.is_record_lost
