@@ -30,6 +30,8 @@ from learner_client.config.environment import read_environment
 from learner_client.core.connection import State
 from learner_client.core.schedule import ScheduleClock, length_of_run, position_of
 from learner_client.core.trainer_count import Count, Data, Start, begun, continued, role_of
+from learner_client.data import loaders
+from learner_client.data.sources import SourceMeter
 from learner_client.data.vocabulary import tokenizer_fingerprint
 from learner_client.integrations.feed import Feed
 from learner_client.integrations.schedule import (
@@ -425,6 +427,7 @@ class LearnerCallback:
         lengths: Sequence[float],
         schedulers: Sequence[LRScheduler] = (),
         can_go_back: bool = True,
+        loader: object = None,
     ) -> Count:
         """Returns where the trainer goes on, and records its steps from there. All ranks call it.
 
@@ -435,6 +438,7 @@ class LearnerCallback:
             lengths: the inner steps of each of its schedules that has an end.
             schedulers: those that its checkpoint has moved.
             can_go_back: whether it can continue before that checkpoint.
+            loader: its loader, whose source may be recorded although it has no feed.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
@@ -454,7 +458,7 @@ class LearnerCallback:
         start = Start(
             own=own,
             counts_epochs=counts_epochs,
-            data=_data_of(feed),
+            data=_data_of_source(loader) if feed is None else _data_of(feed),
             is_stage_stated=self._stated_stage is not None,
             may_go_back=self._is_run_restored and (can_go_back or self._is_discarded(own.step)),
             decays=decays,
@@ -605,9 +609,23 @@ class LearnerCallback:
             follow(self.fleet_steps)
 
 
-def _data_of(feed: Feed | None) -> Data:
-    if feed is None:
+def _data_of_source(loader: object) -> Data:
+    """Looks up a loader's ``FleetBatchSampler`` or ``ShardedStream`` among the recorded sources."""
+    parts = (x for part in loaders.parts_of(loader) for x in loaders.parts_of(part))
+    meters = (getattr(x, "_meter", None) for x in parts)
+    meter = next((x for x in meters if isinstance(x, SourceMeter)), None)
+    if meter is None:
         return Data.UNSEEN
+    try:
+        sources, _ = meter.locate()
+    except UsageError:  # It belongs to no learner with a data shard.
+        return Data.UNSEEN
+    if (count := sources.recorded(meter)) is None:
+        return Data.NEW if sources.counts else Data.UNSEEN
+    return Data.LATEST if count.per_step else Data.EARLIER
+
+
+def _data_of(feed: Feed) -> Data:
     if feed.batches.is_verified:
         return Data.LATEST if feed.batches.is_latest else Data.EARLIER
     return Data.COUNTED if feed.batches.is_resumed else Data.NEW

@@ -274,6 +274,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
             lengths=[span.length] if span else [],
             schedulers=[scheduler],
             can_go_back=loop.can_add_epochs(own),
+            loader=loader,
         )
         self._continue_plateaus([scheduler], own)
         loop.move_to(count)

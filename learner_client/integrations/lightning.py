@@ -249,6 +249,7 @@ class DilocoCallback(LearnerCallback, Callback):
             lengths=lengths,
             schedulers=_schedulers_of(trainer),
             can_go_back=not loop.has_restored_loader,
+            loader=None if is_reloaded else trainer.train_dataloader,
         )
         if loop.has_restored_loader and count.step > own.step:
             self._record.warn(

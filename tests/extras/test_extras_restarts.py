@@ -19,13 +19,14 @@ from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import wait_for
 from diloco_fleet.admin.operator_client import OperatorClient
-from examples.common import synchronizer
+from examples.common import SAMPLES, synchronizer
 from learner_client import wait_for_settings
 from learner_client.integrations import huggingface, lightning
+from learner_client.integrations.loading import FleetBatchSampler
 from synchronizer_server.node.branch import branch_stores
 from synchronizer_server.node.restore import restore_store
 from tests.extras.running import Run
-from tests.extras.trainers import QUIET, local
+from tests.extras.trainers import QUIET, Module, local, pl_trainer
 from tests.support.fleet.harness import Fleet
 from tests.support.tiers import for_release
 
@@ -291,6 +292,21 @@ def test_a_script_that_leaves_out_its_finished_stages_trains_the_others(automati
     script([0, 1], 7)
     assert script([1, 2]) == [7, 0]
     assert script([3]) == [0]
+
+
+def test_a_job_on_another_source_is_not_taken_for_the_finished_one(tmp_path):
+    def job(length):
+        diloco = local(lightning, 0, checkpoints=tmp_path, automatic="declared")
+
+        class OnSource(Module):
+            def train_dataloader(self):
+                sampler = FleetBatchSampler(diloco.learner, length, 2, batches_per_step=3)
+                return DataLoader(SAMPLES, batch_sampler=sampler)
+
+        pl_trainer(diloco, max_steps=2).fit(module := OnSource(diloco))
+        return len(module.losses)
+
+    assert [job(length) for length in (20, 30, 30)] == [6, 6, 0]
 
 
 def test_a_plateau_schedule_survives_a_restart(tmp_path):
