@@ -63,9 +63,10 @@ def limits_of(job, stage):
     return num_steps, num_steps // job.recipe.epoch_steps if job.recipe.length == "epochs" else None
 
 
-def callback_for(job, real, plain, **options):
+def callback_for(job, index, real, plain, **options):
     if job.declares:
         options["exit_on_sigterm"] = job.recipe.ending == "final"
+        options["stage"] = index if len(job.recipe.plan) > 1 else None
     diloco = plain(job.library.Learner()) if job.is_plain else real(**options)
     job.watch(lambda: diloco.learner)
     return diloco
@@ -104,7 +105,7 @@ def train_huggingface(job, model, index, folder):
     )
     splits = recipe.loader != "stream"
     with callback_for(
-        job, huggingface.DilocoCallback, PlainHuggingFace, split_data=splits
+        job, index, huggingface.DilocoCallback, PlainHuggingFace, split_data=splits
     ) as diloco:
         samples, collate = huggingface_data(job, stage, diloco)
         trainer = transformers.Trainer(
@@ -118,7 +119,9 @@ def train_lightning(job, module, index, folder):
     recipe, stage = job.recipe, job.recipe.plan[index]
     num_steps, num_epochs = limits_of(job, stage)
     stated = {"count_tokens": len} if job.declares else {}
-    diloco = callback_for(job, lightning_integration.DilocoCallback, PlainLightning, **stated)
+    diloco = callback_for(
+        job, index, lightning_integration.DilocoCallback, PlainLightning, **stated
+    )
     module.num_steps = num_steps
     module.make_loader = lambda: loaders.make_loader(job, stage, diloco.learner)
     saves = recipe.own_checkpoints == "periodic"
