@@ -47,6 +47,10 @@ class Hub:
         Pace.next_opening = lambda _self, _previous, now: now + 3600
         asyncio.run(_Runs().answer(pipe))
 
+    def close(self):
+        self._process.kill()  # A release's synchronizer may have left its handler of SIGTERM.
+        self._process.join()
+
     def _call(self, *request):
         self._pipe.send(request)
         return self._pipe.recv()

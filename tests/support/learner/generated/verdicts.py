@@ -26,10 +26,12 @@ from tests.support.learner.generated.recipes import (
 
 RIGHT, WARNED, SILENT, FAILED = "right", "wrong, warned", "wrong silently", "raised an error"
 _TELLING = {
-    *("DATA_NOT_RESUMED", "DATA_REPLAYED", "TRAINER_LENGTH", "ENDING_GUESSED"),
-    "SCHEDULE_NOT_FITTED",
+    "steps": {"TRAINER_LENGTH"},
+    "samples": {"DATA_NOT_RESUMED", "DATA_REPLAYED", "TRAINER_LENGTH"},
+    "rates": {"SCHEDULE_NOT_FITTED", "TRAINER_LENGTH"},
+    "files": {"ENDING_GUESSED"},
 }
-"""The warnings that point to data, steps, rates or saved files. Others excuse nothing."""
+"""The warnings that point to each kind of difference. Others excuse nothing."""
 
 
 class Verdict(NamedTuple):
@@ -67,26 +69,30 @@ def tracing(source=ROOT, *, has_extras, log=None):
 def judge(recipe, trace, oracle):
     events, expected = trace["events"], oracle["events"]
     assert not _having(expected, "error"), f"the script is wrong by itself: {expected[-1]}"
-    warnings = _telling_warnings(trace)
+    warned = _warnings_since_restart(trace)
+    warnings = sorted(warned & set().union(*_TELLING.values()))
     if errors := _having(events, "error"):
         return Verdict(FAILED, [errors[0]["error"][:200]], warnings)
     steps, planned = _having(events, "samples"), _having(expected, "samples")
     calm = _having(trace.get("undisturbed", ()), "samples")
-    differences = [
-        *_step_differences(steps, planned),
-        *_sample_differences(recipe, steps, calm or planned),
-        *_rate_differences(steps, planned),
-        *_file_differences(recipe, events, expected),
-    ]
-    kind = RIGHT if not differences else WARNED if warnings else SILENT
-    return Verdict(kind, differences, warnings)
+    found = {
+        "steps": list(_step_differences(steps, planned)),
+        "samples": list(_sample_differences(recipe, steps, calm or planned)),
+        "rates": list(_rate_differences(steps, planned)),
+        "files": list(_file_differences(recipe, events, expected)),
+    }
+    differences = [text for texts in found.values() for text in texts]
+    is_told = any(texts and warned & _TELLING[name] for name, texts in found.items())
+    return Verdict(
+        RIGHT if not differences else WARNED if is_told else SILENT, differences, warnings
+    )
 
 
-def _telling_warnings(trace):
+def _warnings_since_restart(trace):
     """A warning from before the first restart cannot have told of what that restart did."""
     restarts = [x["step"] for x in trace["events"] if "signal" in x or "resubmit" in x]
     first = min(restarts, default=0) // ROUND_STEPS - 1
-    return sorted(_TELLING & {x["reason"] for x in trace["warnings"] if x["global_step"] >= first})
+    return {x["reason"] for x in trace["warnings"] if x["global_step"] >= first}
 
 
 def _having(events, key):

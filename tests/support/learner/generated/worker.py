@@ -104,8 +104,12 @@ def main():
     logging.basicConfig(level=os.environ.get("SCRIPTS_LOG_LEVEL", "WARNING"))
     gc.disable()  # A collection in a fork would copy the pages of all objects.
     gc.freeze()
-    hub = Hub()
-    warm_up(has_extras="--extras" in sys.argv)
+    with contextlib.closing(Hub()) as hub:
+        warm_up(has_extras="--extras" in sys.argv)
+        answer_requests(hub, answers)
+
+
+def answer_requests(hub, answers):
     for line in sys.stdin:
         seed, automatic = json.loads(line)
         recipe = recipes.drawn(seed)
