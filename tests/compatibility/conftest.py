@@ -36,9 +36,11 @@ def readings(release) -> dict:
 
 
 @pytest.fixture
-def same_kernels(readings) -> None:
-    if [platform.machine(), torch.__version__] != readings["platform"]:
-        pytest.skip(f"the tapes replay bit for bit only with {readings['platform']}")
+def same_kernels(release) -> None:
+    """Later releases were recorded on the platform of the last one with a finished run."""
+    wanted = readings_of(min(release, NEWEST_WITH_RUN))["platform"]
+    if [platform.machine(), torch.__version__] != wanted:
+        pytest.skip(f"the tapes replay bit for bit only with {wanted}")
 
 
 @pytest.fixture(scope="session")
