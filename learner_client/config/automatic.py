@@ -33,6 +33,7 @@ GUESSES: Final = (
 """They infer what a script means. Each is a module of ``learner_client.automatic``."""
 
 _LEVELS: Final = {"all": (*SERVICES, *GUESSES), "declared": SERVICES, "none": ()}
+_MISTAKES: Final = {"true": "all", "on": "all", "false": "none", "off": "none"}
 
 
 def select(entries: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -> frozenset[str]:
@@ -47,7 +48,7 @@ def select(entries: str | Iterable[str], base: Iterable[str] = _LEVELS["all"]) -
         UsageError: ``CONFIG_INVALID`` for any other entry.
     """
     if not isinstance(entries, Iterable):
-        raise _invalid(entries, "")
+        raise _invalid(entries, str(entries).lower())
     text = entries if isinstance(entries, str) else ",".join(map(str, entries)) or "none"
     names = set(base)
     for entry in text.lower().replace(",", " ").split():
@@ -71,8 +72,11 @@ def describe(names: frozenset[str]) -> str:
 
 
 def _invalid(value: object, entry: str) -> UsageError:
-    close = difflib.get_close_matches(entry.lstrip("+-"), [*_LEVELS, *_LEVELS["all"]], n=1)
-    if not close:
+    word = _MISTAKES.get(entry, entry.lstrip("+-"))
+    close = difflib.get_close_matches(word, [*_LEVELS, *_LEVELS["all"]], n=1)
+    if entry.startswith(tuple(f"{level}{sign}" for level in _LEVELS for sign in "+-")):
+        remedy = "separate the entries with commas, as in declared,+same_batches"
+    elif not close:
         names = ", ".join(_LEVELS["all"])
         remedy = f"give all, declared or none, and then +NAME or -NAME for any of: {names}"
     elif close[0] in _LEVELS:

@@ -46,8 +46,10 @@ def test_arguments_apply_after_the_variables(variables, arguments, expected):
         ("declard", "did you mean declared"),
         ("declared,signals", "write +signals to add that behavior, or -signals to remove it"),
         ("-stale_weight", "or -stale_weights to remove it"),
-        ("off", "give all, declared or none"),
-        (False, "give all, declared or none"),
+        ("declared+same_batches", "separate the entries with commas"),
+        ("off", "did you mean none"),
+        (False, "did you mean none"),
+        (3, "give all, declared or none"),
     ],
 )
 def test_an_unknown_entry_is_refused_with_its_remedy(value, remedy):
