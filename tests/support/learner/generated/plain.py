@@ -51,6 +51,8 @@ class Learner:
             register_optimizer_step_post_hook(self._follow)  # The job's hook has counted by then.
 
     def __enter__(self):
+        if self._scheduler is not None:  # A loaded optimizer has brought a later rate.
+            (self._scheduler.optimizer.param_groups[0]["lr"],) = self._scheduler.get_last_lr()
         self._follow()
         return self
 
