@@ -116,7 +116,7 @@ and start them with the new value. The log lists what was kept, and every change
 A setting that you leave out keeps its stored value. To unset it, give its default, as in
 `--total-tokens 0`. There are four exceptions:
 
-- A length that the run has reached is lifted.
+- A length that the run has reached is lifted, also if a restore has just undone that.
 - A stored value that conflicts with a given one returns to its default.
 - A standby takes the value of its leader.
 - A list of all settings, as `diloco prepare` writes it for the chart and Compose, is complete. A

@@ -528,7 +528,7 @@ class StateManager:
         else:
             why = (
                 f"no peer gave its state, and {folder} has no checkpoint of this learner; check "
-                "that the folder outlives restarts"
+                "that the folder outlives restarts, or lower checkpoint_every_s"
             )
         self._exchange.warn(
             Reason.FRESH_STATE,

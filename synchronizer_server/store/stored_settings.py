@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -79,12 +80,15 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
 def reached_lengths(store: Path, stored: Mapping[str, Any]) -> list[str]:
     """Returns the names of the lengths in `stored_settings` that the run has reached.
 
+    Rounds that a restore has just discarded count, so that the run can go on beyond them.
+
     Raises:
         DilocoError: as `read_run`.
     """
     lengths = {x: stored[x] for x in ("total_global_steps", "total_tokens") if stored.get(x)}
     paths = StorePaths(store, group=0)
-    if not lengths or (record := newest_record(paths)) is None:
+    by_step = sorted(paths.records(), key=itemgetter(1)) if lengths else []
+    if (record := _last_readable(by_step)) is None:
         return []
     inherited = inherited_tokens(read_run(paths, record.run_id))
     reached = {
@@ -183,7 +187,11 @@ def _has_records(paths: StorePaths) -> bool:
 
 def newest_record(paths: StorePaths) -> RoundRecord | None:
     """Returns the newest readable record. Damage is reported when the store is loaded."""
-    for _, _, path in reversed(paths.records()):
+    return _last_readable(paths.records())
+
+
+def _last_readable(records: Sequence[tuple[int, int, Path]]) -> RoundRecord | None:
+    for _, _, path in reversed(records):
         try:
             return decode_record(read_if_exists(path) or b"").record
         except DilocoError:
