@@ -58,7 +58,9 @@ class DoubleSkip(Guess):
         use = self._uses.setdefault(reader, _Use())
         use.has_dropped |= use.num_nodes is not None and use.num_nodes == self._count_nodes()
         if not use.is_rewound and _has_taken_the_skipped(reader):
-            if use.has_dropped or reader.has_skipped_too:
+            if isinstance(reader.epochs.loader, Iterator):
+                self._warn_of_iterator(reader, use)
+            elif use.has_dropped or reader.has_skipped_too:
                 use.is_rewound = True
                 self._rewind(reader)
             else:  # It may accumulate more batches than before, or a GradScaler skips its steps.
@@ -71,6 +73,16 @@ class DoubleSkip(Guess):
         batch = reader.take(within_epoch=within_epoch)
         use.num_nodes = self._count_nodes()
         return batch
+
+    def _warn_of_iterator(self, reader: Reader[Any], use: _Use) -> None:
+        """An iterator cannot go back, so there is nothing to turn off."""
+        if use.has_dropped:
+            self.script.warn(
+                Reason.DATA_NOT_RESUMED,
+                f"before its first step, the script dropped {reader.num_given} batches of an "
+                "iterator, as many as batches() had skipped, so they are left out; if the script "
+                "skips data by itself, pass start=0",
+            )
 
     def _rewind(self, reader: Reader[Any]) -> None:
         self.warn(
@@ -94,8 +106,6 @@ class DoubleSkip(Guess):
 
 def _has_taken_the_skipped(reader: Reader[Any]) -> bool:
     """Whether the script has taken as many batches as were skipped, in all epochs or in this."""
-    if isinstance(reader.epochs.loader, Iterator):
-        return False
     skipped = reader.num_skipped, reader.epochs.epoch_after(reader.num_skipped)[1]
     most_per_step = MANY_STEPS if reader.mark is None else reader.mark.most_per_step
     return reader.num_given > most_per_step and reader.num_given in skipped

@@ -161,7 +161,9 @@ def role_of(recorded: Count, start: Start) -> Finding:
         if own.step:  # The trainer's checkpoint says that it continues.
             return Finding(Role.OTHER if recorded.is_complete else Role.SAME)
         return Finding(Role.OTHER, counts_again(recorded, "it has other data"))
-    if 0 < own.limit <= recorded.step and start.may_repeat and not own.step:
+    is_other_plan = (own.limit, own.epoch_steps) != (recorded.limit, recorded.epoch_steps)
+    is_complete = not own.step and _moved(recorded, start).is_complete
+    if is_complete and (start.may_repeat or is_other_plan):
         return Finding(Role.SAME, "the trainer has reached its limit before, and takes no step")
     return Finding(Role.SAME)
 

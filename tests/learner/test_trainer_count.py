@@ -120,3 +120,20 @@ def test_a_record_of_release_0_5_0_has_no_plateaus():
 def test_a_record_of_a_later_release_is_read():
     assert Count.read(asdict(PLAN) | {"unknown": 1}) == PLAN
     assert Count.read({}) is None
+
+
+@pytest.mark.parametrize("guesses", [True, False])
+@pytest.mark.parametrize(
+    ("own", "is_warned"),
+    [
+        (PLAN, False),
+        (replace(PLAN, limit=15, epoch_batches=10), True),
+        (replace(PLAN, limit=57, epoch_batches=38), True),
+    ],
+)
+def test_a_trainer_that_takes_no_step_warns_if_its_plan_is_not_the_completed_one(
+    own, is_warned, guesses
+):
+    start = Start(own=own, counts_epochs=True, decays=True)
+    count, has_warned = resumed(PLAN.after(30), start, guesses=guesses)
+    assert (count.is_complete, has_warned) == (True, is_warned)
