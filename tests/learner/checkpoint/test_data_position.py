@@ -204,6 +204,12 @@ def test_batches_of_a_longer_first_step_are_not_taken_for_dropped(num_steps, com
     assert any("count as trained" in x for x in again.warnings) == (expected > num_steps)
 
 
+def test_an_iterator_that_is_skipped_twice_cannot_go_back_and_warns():
+    again = Process(trained(iter(range(100)), num_steps=5))
+    assert again.train(islice(again.batches(iter(range(100))), 5, None), 1) == [10]
+    assert any("they are left out" in x for x in again.warnings)
+
+
 def test_a_sampler_that_gives_whole_batches_continues():
     def make():
         return DataLoader(torch.arange(100), None, sampler=BatchSampler(range(100), 4, True))
