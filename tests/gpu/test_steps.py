@@ -126,6 +126,8 @@ def test_buffers_travel_together_and_a_write_outdates_a_copy(on_standin):
 
 def train_with_a_bad_step(name: str) -> None:
     config = ModelConfig.from_preset("micro", vocab_size=256, sequence_length=8)
+    # For a rare batch, Adam turns the rounding of a gradient near 0 into a whole step.
+    torch.manual_seed(0)
     tokens, settings, weights = torch.randint(256, (4, 9)), TrainSettings(), []
     for device in map(resolve_device, ("cpu", name)):
         model = build_model(config, 0).to(device)
