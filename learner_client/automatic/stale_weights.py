@@ -427,7 +427,8 @@ class _GlobalHook:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        # The collector may end the block of an abandoned learner while this thread has the lock.
+        self._lock = threading.RLock()
         self._callbacks: list[Callable[[Optimizer], None]] = []
         self._installed = contextlib.ExitStack()
 

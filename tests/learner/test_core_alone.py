@@ -3,6 +3,7 @@
 import signal
 import sys
 import threading
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.nn.modules import module as modules
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from learner_client import Island, Learner, UsageError
+from learner_client.automatic import stale_weights
 from tests.support.learner.learner_kit import descend, loss_of, make_model
 from tests.support.learner.served_synchronizer import served
 
@@ -32,6 +34,14 @@ def installed(model, optimizer):
         "profiler": sys.getprofile(),
         "watchdog": [x for x in threading.enumerate() if "watchdog" in x.name],
     }
+
+
+@pytest.fixture(autouse=True)
+def _no_hook_of_earlier_learners(monkeypatch):
+    """Tests that imitate a kill never leave their learners, which share one hook."""
+    monkeypatch.setattr(stale_weights, "_ALL_OPTIMIZERS", stale_weights._GlobalHook())
+    with mock.patch.dict(_global_optimizer_pre_hooks, clear=True):
+        yield
 
 
 @pytest.fixture(params=[Learner, Island])

@@ -146,6 +146,7 @@ async def test_a_recent_checkpoint_ends_a_transfer_that_would_take_many_syncs(
 
 
 async def test_without_a_checkpoint_the_data_follows_the_leaders_record(tmp_path, caplog):
+    caplog.set_level("INFO", "learner_client")
     async with serving(settings=SETTINGS) as fleet:
         async with Script(fleet, tmp_path, checkpoints="") as first:
             batches = first.learner.batches(range(10**6))
