@@ -12,6 +12,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
+from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
@@ -33,6 +34,13 @@ class RunSettings:
         "planned learners (M) and number of data shards; more can join only with data leases",
         bounds=(1, inf),
         alias="--learners",
+    )
+    recipe: str = choice(
+        CLASSIC,
+        "fast or classic: the defaults of the outer optimizer, the codecs, H and P. Under fast, "
+        "learners also keep the steps that they take while a round is in flight",
+        of=tuple(RECIPES),
+        since="0.6.0",
     )
     quorum: int = setting(
         1,
@@ -344,6 +352,11 @@ class RunSettings:
     def has_end(self) -> bool:
         """Whether the run has a length, in tokens or in global steps."""
         return bool(self.total_tokens or self.total_global_steps)
+
+    @property
+    def keeps_delayed_steps(self) -> bool:
+        """Whether an update leaves a learner the steps that it has taken since its push."""
+        return self.recipe == FAST
 
     @property
     def unknown(self) -> frozenset[str]:
