@@ -43,10 +43,13 @@ class ControlRequest(_message.Message):
     PLACE_FIELD_NUMBER: _builtins.int
     SUM_FIELD_NUMBER: _builtins.int
     KEEP_FIELD_NUMBER: _builtins.int
+    REACH_PEERS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Above 0 if the command has a result, which repeats this number."""
     forget: _builtins.int
     """Number of an expected range or a sum that is no longer needed."""
+    reach_peers: _builtins.bool
+    """Fails unless the shard can read from all other shards, which must know the run."""
     @_builtins.property
     def hello(self) -> Global___ShardHello:
         """Opens the stream. The result is a ShardInfo."""
@@ -122,12 +125,13 @@ class ControlRequest(_message.Message):
         place: Global___RelayPlace | None = ...,
         sum: Global___SumRanges | None = ...,
         keep: Global___KeepVersions | None = ...,
+        reach_peers: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "place", b"place", "prepare", b"prepare", "reach_peers", b"reach_peers", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "number", b"number", "place", b"place", "prepare", b"prepare", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "check", b"check", "expect", b"expect", "find_snapshot", b"find_snapshot", "forget", b"forget", "hello", b"hello", "keep", b"keep", "kind", b"kind", "load", b"load", "number", b"number", "place", b"place", "prepare", b"prepare", "reach_peers", b"reach_peers", "restore", b"restore", "run", b"run", "save", b"save", "squares", b"squares", "sum", b"sum"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check", "find_snapshot", "save", "restore", "place", "sum", "keep"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["hello", "run", "load", "expect", "forget", "add", "squares", "prepare", "check", "find_snapshot", "save", "restore", "place", "sum", "keep", "reach_peers"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -191,6 +195,7 @@ class ControlResponse(_message.Message):
     IS_WHOLE_FIELD_NUMBER: _builtins.int
     SAMPLE_FIELD_NUMBER: _builtins.int
     ENCODING_FIELD_NUMBER: _builtins.int
+    FLATTENING_SECONDS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The command whose result this is; 0 for a heartbeat, or for squares that await an answer."""
     reason: _builtins.str
@@ -207,6 +212,8 @@ class ControlResponse(_message.Message):
     """With the squares of an expected range: its sampled elements, in the format of its codec and
     without zstd. Empty before release 0.4.0.
     """
+    flattening_seconds: _builtins.float
+    """The time that a prepared round spent on whole matrices, with their exchange."""
     @_builtins.property
     def info(self) -> Global___ShardInfo:
         """With the result of a hello, and with every heartbeat."""
@@ -242,10 +249,11 @@ class ControlResponse(_message.Message):
         is_whole: _builtins.bool = ...,
         sample: _builtins.bytes = ...,
         encoding: _types_pb2.Encoding | None = ...,
+        flattening_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "info", b"info", "squares", b"squares"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "sample", b"sample", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["encoding", b"encoding", "flattening_seconds", b"flattening_seconds", "info", b"info", "is_skipped", b"is_skipped", "is_whole", b"is_whole", "message", b"message", "number", b"number", "reason", b"reason", "sample", b"sample", "slab_digests", b"slab_digests", "squares", b"squares", "staged_bytes", b"staged_bytes", "update_bytes", b"update_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -325,6 +333,9 @@ class ShardInfo(_message.Message):
     KEEPS_CUTS_FIELD_NUMBER: _builtins.int
     SERVES_RELAYS_FIELD_NUMBER: _builtins.int
     MAX_PARTS_FIELD_NUMBER: _builtins.int
+    CAN_SKIP_FLATTENING_FIELD_NUMBER: _builtins.int
+    CORES_FIELD_NUMBER: _builtins.int
+    HAS_C_KERNELS_FIELD_NUMBER: _builtins.int
     advertise: _builtins.str
     """host:port that learners connect to; empty for the address that the synchronizer uses."""
     has_rounds: _builtins.bool
@@ -357,6 +368,12 @@ class ShardInfo(_message.Message):
     """True if it takes the sums of relays and serves their fetches; false before release 0.4.0."""
     max_parts: _builtins.int
     """The most parts in which it takes and sends one learner's range; 0 from release 0.2.0."""
+    can_skip_flattening: _builtins.bool
+    """True if it knows reach_peers and PrepareRange.skips_flattening; false before release 0.6.0."""
+    cores: _builtins.float
+    """The cores on which it would flatten, within its threads and its CPU quota."""
+    has_c_kernels: _builtins.bool
+    """True if it has the C kernels; false before release 0.6.0."""
     def __init__(
         self,
         *,
@@ -376,10 +393,13 @@ class ShardInfo(_message.Message):
         keeps_cuts: _builtins.bool = ...,
         serves_relays: _builtins.bool = ...,
         max_parts: _builtins.int = ...,
+        can_skip_flattening: _builtins.bool = ...,
+        cores: _builtins.float = ...,
+        has_c_kernels: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "disk_free_bytes", b"disk_free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_rounds", b"has_rounds", "keeps_cuts", b"keeps_cuts", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes", "advertise", b"advertise", "bytes_copied", b"bytes_copied", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "can_damp", b"can_damp", "can_freeze", b"can_freeze", "can_skip_flattening", b"can_skip_flattening", "cores", b"cores", "cpu_seconds", b"cpu_seconds", "disk_free_bytes", b"disk_free_bytes", "handles_snapshots", b"handles_snapshots", "has_c_kernels", b"has_c_kernels", "has_rounds", b"has_rounds", "keeps_cuts", b"keeps_cuts", "max_parts", b"max_parts", "memory_bytes", b"memory_bytes", "memory_limit_bytes", b"memory_limit_bytes", "serves_relays", b"serves_relays", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__disk_free_bytes: _TypeAlias = _typing.Literal["disk_free_bytes"]  # noqa: Y015
     _WhichOneofArgType__disk_free_bytes: _TypeAlias = _typing.Literal["_disk_free_bytes", b"_disk_free_bytes"]  # noqa: Y015
@@ -780,6 +800,7 @@ class PrepareRange(_message.Message):
     SKIP_FIELD_NUMBER: _builtins.int
     DAMPING_FIELD_NUMBER: _builtins.int
     FROZEN_PIECES_FIELD_NUMBER: _builtins.int
+    SKIPS_FLATTENING_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Global step of the round; 0 for the seed."""
     fragment: _builtins.int
@@ -794,6 +815,8 @@ class PrepareRange(_message.Message):
     """The outer step is skipped, because it is not finite on some shard."""
     damping: _builtins.float
     """Factor of the merged gradient, at most 1; 0 stands for 1."""
+    skips_flattening: _builtins.bool
+    """True if the matrices of the merged gradient are to stay as they are."""
     @_builtins.property
     def roll_back_to(self) -> _types_pb2.Version:
         """The version whose published copy a rollback restores."""
@@ -814,10 +837,11 @@ class PrepareRange(_message.Message):
         skip: _builtins.bool = ...,
         damping: _builtins.float = ...,
         frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
+        skips_flattening: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "damping", b"damping", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["codec", b"codec", "compress", b"compress", "damping", b"damping", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "roll_back_to", b"roll_back_to", "seed", b"seed", "skip", b"skip", "skips_flattening", b"skips_flattening", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_source: _TypeAlias = _typing.Literal["seed", "roll_back_to", "skip"]  # noqa: Y015
     _WhichOneofArgType_source: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
@@ -893,7 +917,7 @@ class GradientPart(_message.Message):
     group_id: _builtins.str
     """The caller's ShardHello.group_id."""
     global_step: _builtins.int
-    """Global step of the round."""
+    """Global step of the round; 0 asks for an empty answer, which shows that the shard is reachable."""
     start: _builtins.int
     """Its first element, counted from the start of the fragment."""
     def __init__(

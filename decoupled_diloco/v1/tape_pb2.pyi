@@ -129,6 +129,7 @@ class TapeTerm(_message.Message):
     STEPS_SPAN_ROUNDS_FIELD_NUMBER: _builtins.int
     SITES_SHARE_RECOVERY_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_AT_REST_FIELD_NUMBER: _builtins.int
+    SPANS_COVER_STALLS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """The term."""
     group: _builtins.int
@@ -165,6 +166,8 @@ class TapeTerm(_message.Message):
     """True if one inner state at a time crosses a relayed site's link, unlike in earlier versions."""
     snapshots_at_rest: _builtins.bool
     """True if a snapshot can hold the last round of the training, unlike in earlier versions."""
+    spans_cover_stalls: _builtins.bool
+    """True if a span also covers a learner's recurring long steps, unlike in earlier versions."""
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]:
         """Version of every fragment that it takes over; empty before the seed."""
@@ -195,10 +198,11 @@ class TapeTerm(_message.Message):
         steps_span_rounds: _builtins.bool = ...,
         sites_share_recovery: _builtins.bool = ...,
         snapshots_at_rest: _builtins.bool = ...,
+        spans_cover_stalls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadlines_by_progress", b"deadlines_by_progress", "group", b"group", "logs_gradients", b"logs_gradients", "norm_bound_follows", b"norm_bound_follows", "platform", b"platform", "quorum", b"quorum", "recovery_by_progress", b"recovery_by_progress", "returns_discarded_data", b"returns_discarded_data", "settings_json", b"settings_json", "sites_share_recovery", b"sites_share_recovery", "snapshots_at_rest", b"snapshots_at_rest", "snapshots_need_no_learner", b"snapshots_need_no_learner", "spans_cover_stalls", b"spans_cover_stalls", "spares_slow_links", b"spares_slow_links", "steps_span_rounds", b"steps_span_rounds", "synthetic", b"synthetic", "term", b"term", "unix_time", b"unix_time", "versions", b"versions", "warms_up_vocabulary", b"warms_up_vocabulary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -265,6 +269,7 @@ class TapeRound(_message.Message):
     CODEC_FIELD_NUMBER: _builtins.int
     DAMPING_FIELD_NUMBER: _builtins.int
     FROZEN_PIECES_FIELD_NUMBER: _builtins.int
+    SKIPS_FLATTENING_FIELD_NUMBER: _builtins.int
     global_step: _builtins.int
     """Its global step."""
     fragment: _builtins.int
@@ -279,6 +284,8 @@ class TapeRound(_message.Message):
     """Codec of the update, where the run's is auto."""
     damping: _builtins.float
     """Factor of the merged gradient, below 1; 0 if the round was not damped."""
+    skips_flattening: _builtins.bool
+    """True if the hub could not afford to flatten the merged gradient, and took Nesterov's step."""
     @_builtins.property
     def contributions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TapeContribution]:
         """Accepted pushes in order of arrival, which is the order of the sums."""
@@ -309,10 +316,11 @@ class TapeRound(_message.Message):
         codec: _builtins.str = ...,
         damping: _builtins.float = ...,
         frozen_pieces: _abc.Iterable[_builtins.int] | None = ...,
+        skips_flattening: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "measured_h", b"measured_h", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "damping", b"damping", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h", "codec", b"codec", "contributions", b"contributions", "damping", b"damping", "digest", b"digest", "dropped", b"dropped", "fragment", b"fragment", "frozen_pieces", b"frozen_pieces", "global_step", b"global_step", "measured_h", b"measured_h", "num_live", b"num_live", "rolled_back_to", b"rolled_back_to", "skips_flattening", b"skips_flattening"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__measured_h: _TypeAlias = _typing.Literal["measured_h"]  # noqa: Y015
     _WhichOneofArgType__measured_h: _TypeAlias = _typing.Literal["_measured_h", b"_measured_h"]  # noqa: Y015

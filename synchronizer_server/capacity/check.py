@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from decoupled_diloco import machine
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout import MAX_SHARDS, Layout, ranges_of
+from decoupled_diloco.layout import MAX_SHARDS, Layout
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.capacity import costs
@@ -92,6 +92,13 @@ def check_capacity(
         logger.warning(text, _size(snapshot_bytes), _size(own.disk), folder)
 
 
+def has_usual_memory(shards: Sequence[ShardView], layout: Layout, run: RunSettings) -> bool:
+    """Whether this machine, or else each shard, has the memory that a run needs if it flattens."""
+    limits = [_space_of(x).memory for x in shards] or [machine.memory_limit() or math.inf]
+    needs = costs.memory_with_matrices(layout, run, len(limits))
+    return all(limit >= need for limit, need in zip(limits, needs, strict=True))
+
+
 @dataclass(frozen=True, slots=True)
 class _Model:
     """The needs of one layout in one run."""
@@ -102,23 +109,18 @@ class _Model:
 
     def needs(self, num_shards: int) -> list[_Need]:
         """Returns the need of each shard, or for 1 that of a synchronizer without shards."""
-        ranges: list[list[int]] = [[] for _ in range(num_shards)]
-        for fragment in range(self.layout.num_fragments):
-            for part in ranges_of(self.layout, fragment, num_shards):
-                ranges[part.shard].append(part.num_elements)
-        return [self._need(sum(x), max(x, default=0)) for x in ranges]
+        return [self._need(*x) for x in costs.shares(self.layout, num_shards)]
 
     def _need(self, num_parameters: int, largest_range: int) -> _Need:
         run, on_disk = self.run, float(costs.state_bytes(self.run))
         if run.total_global_steps:  # a short run gets by with its seed and its log
             num_syncs = run.total_global_steps // self.layout.num_fragments
             on_disk = min(on_disk, costs.FP32_BYTES + num_syncs * costs.entry_bytes(run))
-        # A round computes the next state of its range while the current one is still served.
         least = Space(
-            costs.state_bytes(run) * (num_parameters + largest_range), on_disk * num_parameters
+            costs.least_memory(run, num_parameters, largest_range), on_disk * num_parameters
         )
         usual = Space(
-            costs.PROCESS_BYTES + max(least.memory, costs.memory_bytes(run) * num_parameters),
+            costs.usual_memory(run, num_parameters, largest_range),
             costs.store_bytes(run, self.checkpoint_every) * num_parameters,
         )
         return _Need(least, usual)

@@ -10,7 +10,9 @@ from __future__ import annotations
 from typing import Final
 
 from decoupled_diloco.codecs import codec_in_force, get_codec
+from decoupled_diloco.layout import Layout, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
+from decoupled_diloco.outer.matrices import matrices_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.merger import log_codec
@@ -23,6 +25,9 @@ PROCESS_BYTES: Final = 300 * 10**6
 
 SPARE_BYTES: Final = 1.0
 """Freed memory that a process keeps for reuse."""
+
+MATRIX_COPIES: Final = 4
+"""Of the largest matrix: its parts as they arrive, the whole, the squares, and the result."""
 
 MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
@@ -52,6 +57,37 @@ def memory_bytes(run: RunSettings) -> float:
     work_vectors = OuterOptimizer.named(run.outer_optimizer).work_vectors
     of_round += work_vectors * FP32_BYTES / run.num_fragments
     return state_bytes(run) + _retained_bytes(run) + run.overlap * of_round + SPARE_BYTES
+
+
+def shares(layout: Layout, num_shards: int) -> list[tuple[int, int]]:
+    """Returns the parameters of each shard, and those of its largest range."""
+    ranges: list[list[int]] = [[] for _ in range(num_shards)]
+    for fragment in range(layout.num_fragments):
+        for part in ranges_of(layout, fragment, num_shards):
+            ranges[part.shard].append(part.num_elements)
+    return [(sum(x), max(x, default=0)) for x in ranges]
+
+
+def least_memory(run: RunSettings, num_parameters: int, largest_range: int) -> float:
+    """Returns the bytes without which a process cannot hold one of the `shares`."""
+    # A round computes the next state of its range while the current one is still served.
+    return state_bytes(run) * (num_parameters + largest_range)
+
+
+def usual_memory(run: RunSettings, num_parameters: int, largest_range: int) -> float:
+    """Returns the usual peak bytes of a process that holds one of the `shares`."""
+    least = least_memory(run, num_parameters, largest_range)
+    return PROCESS_BYTES + max(least, memory_bytes(run) * num_parameters)
+
+
+def memory_with_matrices(layout: Layout, run: RunSettings, num_shards: int) -> list[float]:
+    """Returns the `usual_memory` of each shard, with the room for `OuterOptimizer.matrix`."""
+    largest = 0
+    if OuterOptimizer.named(run.outer_optimizer).matrix is not OuterOptimizer.matrix:
+        matrices = (x for fragment in layout.fragments for x in matrices_in(fragment.pieces))
+        largest = max((x.rows * x.columns for x in matrices), default=0)
+    work = MATRIX_COPIES * FP32_BYTES * largest
+    return [usual_memory(run, *x) + work for x in shares(layout, num_shards)]
 
 
 def relay_memory_bytes(run: RunSettings, num_learners: int) -> float:

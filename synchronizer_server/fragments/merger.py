@@ -135,6 +135,11 @@ class Merger:
         self._sums: dict[int, tuple[OuterOptimizer, Accumulator]] = {}
         self._pushes: dict[int, list[tuple[float, int]]] = {}
 
+    @property
+    def layout(self) -> Layout:
+        """The run's layout."""
+        return self._layout
+
     def decode(
         self, codec: str, payload: Payload, fragment: int
     ) -> tuple[ValidatedGradient, float]:
@@ -286,10 +291,15 @@ class Merger:
             self._sums[global_step] = self._optimizer_in(global_step, fragment), total
         return self._sums[global_step][1]
 
-    def take_sum(self, global_step: int, damping: float = 1.0) -> Sum:
-        """Removes the sum of a round, damps it, and passes it through the optimizer's hooks."""
+    def take_sum(
+        self, global_step: int, damping: float = 1.0, *, skips_flattening: bool = False
+    ) -> Sum:
+        """Removes the sum of a round, damps it, and passes it through the optimizer's hooks.
+
+        With ``skips_flattening``, the hook `OuterOptimizer.matrix` is left out.
+        """
         gradient, work = locally(self.take_sum_collectively(global_step, damping))
-        if work is None:
+        if work is None or skips_flattening:
             return gradient
         work.apply(vector := gradient.dense())
         return Sum(vector)

@@ -93,7 +93,7 @@ class RoundWork:
         damping = self._damping(step)
         frozen = self._frozen_in(step)
         if self._deps.tape is not None:
-            self._deps.tape.frozen(step, frozen)
+            self._deps.tape.merging(step, frozen, skips_flattening=False)
         return await self._fragments.merge(
             step, effect.fragment, chosen, compress=compress, damping=damping, frozen=frozen
         )

@@ -55,7 +55,8 @@ class _Details:
         sums: by learner, the number of the relay's sum in which its push came.
         target: the version that a rollback restores.
         codecs: see `Recorder.encoded`.
-        frozen: see `Recorder.frozen`.
+        frozen: see `Recorder.merging`.
+        skips_flattening: see `Recorder.merging`.
     """
 
     rebased: set[str] = field(default_factory=set)
@@ -63,6 +64,7 @@ class _Details:
     target: Version | None = None
     codecs: dict[str | None, str] = field(default_factory=dict)
     frozen: Sequence[int] = ()
+    skips_flattening: bool = False
 
 
 class Recorder:
@@ -128,10 +130,17 @@ class Recorder:
         """Records the codec that ``auto`` chose for a push, or for the update if None."""
         self._details[global_step].codecs[learner_id] = codec
 
-    def frozen(self, global_step: int, pieces: Sequence[int]) -> None:
-        """Records the pieces that a round leaves as they are, in place of an earlier attempt's."""
-        if pieces or global_step in self._details:
-            self._details[global_step].frozen = pieces
+    def merging(self, global_step: int, frozen: Sequence[int], *, skips_flattening: bool) -> None:
+        """Records how a round is merged, in place of an earlier attempt.
+
+        Args:
+            global_step: the round.
+            frozen: the pieces that it leaves as they are.
+            skips_flattening: whether the hub cannot afford to flatten it.
+        """
+        if frozen or skips_flattening or global_step in self._details:
+            details = self._details[global_step]
+            details.frozen, details.skips_flattening = frozen, skips_flattening
 
     def take(self) -> bytes:
         """Removes and returns the records so far as a frame payload; empty if there are none."""
@@ -190,6 +199,7 @@ class Recorder:
         details = self._details.pop(summary.global_step)
         record.codec = details.codecs.get(None, "")
         record.frozen_pieces.extend(details.frozen)
+        record.skips_flattening = details.skips_flattening and details.target is None
         for item in record.contributions:
             item.rebased = item.learner_id in details.rebased
             item.sum = details.sums.get(item.learner_id, 0)

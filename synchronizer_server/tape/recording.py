@@ -170,10 +170,10 @@ class TapeSession:
         if not self._is_over:
             self._recorder.encoded(global_step, learner_id, codec)
 
-    def frozen(self, global_step: int, pieces: Sequence[int]) -> None:
-        """See `Recorder.frozen`."""
+    def merging(self, global_step: int, frozen: Sequence[int], *, skips_flattening: bool) -> None:
+        """See `Recorder.merging`."""
         if not self._is_over:
-            self._recorder.frozen(global_step, pieces)
+            self._recorder.merging(global_step, frozen, skips_flattening=skips_flattening)
 
     def note(self, kind: str, detail: str, **numbers: int) -> None:
         """See `Recorder.note`."""
