@@ -113,6 +113,8 @@ class Learner(Participant):
         fingerprints: texts by name, such as ``{"tokenizer": digest}``. Entering fails with
             ``DATA_MISMATCH`` if the run has another text under one of these names.
             ``DILOCO_FINGERPRINTS`` adds to them and overrides them.
+        tokenizer: a tokenizer or processor of transformers. Exports contain that of the run's
+            first learner.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
             the parameters or a peer's state are being transferred. None waits forever.
         automatic: what the learner does by itself: ``all``, ``declared`` (no guesses about the
@@ -171,6 +173,7 @@ class Learner(Participant):
         stateful: Mapping[str, Stateful] | None = None,
         labels: Mapping[str, str] | None = None,
         fingerprints: Mapping[str, str] | None = None,
+        tokenizer: object = None,
         join_timeout_s: float | None = 300.0,
         automatic: str | Collection[str] | None = None,
         exit_on_sigterm: bool | None = None,
@@ -205,6 +208,7 @@ class Learner(Participant):
             stateful=stateful,
             labels=labels,
             fingerprints=fingerprints,
+            tokenizer=tokenizer,
             join_timeout_s=join_timeout_s,
             automatic=automatic,
             check_updates=check_updates,

@@ -60,6 +60,7 @@ class LearnerOptions:
     stateful: Mapping[str, Stateful] | None = None
     labels: Mapping[str, str] | None = None
     fingerprints: Mapping[str, str] | None = None
+    tokenizer: object = None
     join_timeout_s: float | None = 300.0
     automatic: str | Collection[str] | None = None
     check_updates: bool | str | None = None
@@ -95,6 +96,12 @@ class LearnerOptions:
         check_connections(self.connections or 0)
         self.fingerprints = _resolve_fingerprints(self.fingerprints or {}, client.fingerprints)
         self.behaviors = self._select_behaviors()
+        if self.tokenizer is not None and not hasattr(self.tokenizer, "save_pretrained"):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"tokenizer is a {type(self.tokenizer).__name__}, which has no save_pretrained; "
+                "give a tokenizer or a processor of transformers, or leave it out",
+            )
 
     def load_security(self) -> Security:
         """Returns ``security``, or reads the files that the variables name."""

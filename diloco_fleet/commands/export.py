@@ -89,6 +89,8 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     for folder in adapters:
         place = repr(str(folder)) if isinstance(folder, Path) else f"<a local copy of {folder}>"
         click.echo(f"load this adapter with peft.PeftModel.from_pretrained(base_model, {place})")
+    if isinstance(out, Path) and "config.json" in forms[-1].files:
+        click.echo(f"load it with from_pretrained({str(out)!r})")
     if adapters and not forms[-1].adapter_config:
         click.echo(
             "or load the model's file into the PEFT model with load_state_dict(strict=False)"
@@ -147,9 +149,10 @@ def command(
     SOURCE is a run directory, a store, a snapshot, a folder or URL of snapshots, or the host:port
     of a running synchronizer (several separated by commas). The run is not disturbed, and the
     model's code is not needed. Tensors have the names of the model's state_dict(); tied weights and
-    persistent buffers are included. A PEFT model also gives an adapter. Earlier weights in the
-    directory are replaced; other files, such as config.json, stay.
-    For a run of the shipped trainer, a missing config.json is written with the tokenizer's files.
+    persistent buffers are included. A PEFT model also gives an adapter. A model of
+    transformers or of the shipped trainer gets its configuration and tokenizer, for
+    from_pretrained. Earlier weights in the directory are replaced; other files, such as
+    config.json, stay.
     """
     max_shard_bytes = _parse_size(max_shard_size)
     out = path_or_url(target)

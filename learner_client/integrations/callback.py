@@ -102,7 +102,8 @@ class LearnerCallback:
         is_script_unchanged: whether a launcher has added the callback. In a run without a length,
             the trainer's limit then takes its place.
         tokenizer: set it before the join, if the trainer has one. Its vocabulary becomes the
-            fingerprint ``detected_tokenizer``, a difference in which is only a warning.
+            fingerprint ``detected_tokenizer``, a difference in which is only a warning. Exports
+            contain it, if it has ``save_pretrained``.
         while_joined: an ``ExitStack`` for changes to the trainer, which leaving the run undoes.
         figures: the fleet's figures for the trainer's log. It exists after the join, as do the
             following attributes.
@@ -203,6 +204,8 @@ class LearnerCallback:
                 options[name] = value
         stated = check_fingerprints(options.get("fingerprints") or {})
         options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
+        if hasattr(self.tokenizer, "save_pretrained"):
+            options.setdefault("tokenizer", self.tokenizer)
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():

@@ -189,12 +189,19 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         return 0
 
     def _join_with(self, model: Any, optimizer: Any, *, is_resumed: bool) -> None:
-        engine: Any = getattr(_calling_trainer(), "model_wrapped", None)
+        trainer = _calling_trainer()
+        engine: Any = getattr(trainer, "model_wrapped", None)
+        # The Trainer saves its collator's tokenizer if it has no other.
+        collated = getattr(getattr(trainer, "data_collator", None), "tokenizer", None)
+        is_saved = self.tokenizer is None and hasattr(collated, "save_pretrained")
+        usual: dict[str, Any] = {"tokenizer": collated} if is_saved else {}
         # With save_only_model, a checkpoint has no optimizer state.
         if is_engine(engine):
-            self.join(engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state))
+            self.join(
+                engine, is_resumed=is_resumed and bool(inner_optimizer(engine).state), **usual
+            )
         else:
-            self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state))
+            self.join(model, optimizer, is_resumed=is_resumed and bool(optimizer.state), **usual)
 
     def _split_loader_of(self, trainer: Trainer) -> None:
         """Gives the Trainer the loader of shard 0, until the join tells the learner's shard."""

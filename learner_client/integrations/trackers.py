@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import importlib.util
 import logging
 import os
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from learner_client import Island, Learner
 
 _LOG = logging.getLogger(__name__)
+
+_WANDB_IDENTITY: Final = ("WANDB_RUN_ID", "WANDB_RESUME", "WANDB_RESUME_FROM", "WANDB_FORK_FROM")
+"""Variables by which the user chooses the W&B run."""
 
 _Write = Callable[[Mapping[str, float], int], None]
 """Writes named values at a local step."""
@@ -81,7 +85,7 @@ class Trackers:
         self._numbers = defaultdict[str, LateNumber](LateNumber)
         with contextlib.ExitStack() as stack:
             self._writers = {
-                kind: stack.enter_context(_OPENERS[kind](folder, learner.settings.run_id, name))
+                kind: stack.enter_context(_OPENERS[kind](folder, learner, name))
                 for kind in dict.fromkeys(kinds)
             }
             self._open = stack.pop_all()
@@ -141,7 +145,7 @@ def check_trackers(kinds: Collection[str]) -> None:
 
 
 @contextlib.contextmanager
-def _tensorboard(folder: Path, run_id: str, name: str) -> Iterator[_Write]:
+def _tensorboard(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
     from torch.utils.tensorboard import SummaryWriter
 
     # A full queue would block the training thread, and the default holds only one step.
@@ -155,19 +159,41 @@ def _tensorboard(folder: Path, run_id: str, name: str) -> Iterator[_Write]:
 
 
 @contextlib.contextmanager
-def _wandb(folder: Path, run_id: str, name: str) -> Iterator[_Write]:
+def _wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Write]:
     import wandb
 
     folder.mkdir(parents=True, exist_ok=True)
-    with wandb.init(
-        dir=folder,
-        project=os.environ.get("WANDB_PROJECT", "decoupled-diloco"),
-        mode=os.environ.get("WANDB_MODE", "offline"),
-        group=run_id,
-        name=name,
-        reinit="create_new",
-    ) as run:
+    options: dict[str, Any] = {
+        "dir": folder,
+        "project": os.environ.get("WANDB_PROJECT", "decoupled-diloco"),
+        "mode": os.environ.get("WANDB_MODE", "offline"),
+        "group": learner.settings.run_id,
+        "name": name,
+        "reinit": "create_new",
+    }
+    resumed = _wandb_identity(learner, name, is_offline=options["mode"] == "offline")
+    try:
+        run = wandb.init(**options, **resumed)
+    except wandb.Error as error:
+        if not resumed:
+            raise
+        # W&B refuses the id of a deleted run for ever, so no restart would help.
+        _LOG.warning("the W&B run %s cannot be continued, so one begins: %s", resumed["id"], error)
+        run = wandb.init(**options)
+    with run:
         yield lambda values, step: run.log(dict(values), step=step)
+
+
+def _wandb_identity(learner: Learner | Island, name: str, *, is_offline: bool) -> dict[str, Any]:
+    """Returns the arguments by which all processes of a learner write to one W&B run.
+
+    W&B drops points below its highest step, so a restore from a snapshot begins another run.
+    """
+    origin = learner.trainer_record.origin
+    if not origin.run_uid or any(map(os.environ.get, _WANDB_IDENTITY)):
+        return {}
+    digest = hashlib.sha256(f"{origin.run_uid} {origin.restored_term} {name}".encode())
+    return {"id": digest.hexdigest()[:16], "resume": None if is_offline else "allow"}
 
 
 _OPENERS: Final = {"tensorboard": _tensorboard, "wandb": _wandb}

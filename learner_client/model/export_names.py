@@ -38,6 +38,9 @@ class ExportNames:
         adapters: the PEFT adapters that are trained, by name.
         state_dict_problem: why ``state_dict()`` could not be described, if so.
         adapter_problem: why the adapters of a PEFT model could not be described, if so.
+        files: the packed files for ``from_pretrained`` by name; see `pretrained_files`.
+        config_problem: why they lack the configuration of a model of transformers, if so.
+        tokenizer_problem: why they lack the learner's tokenizer, if so.
     """
 
     removed: list[str] = field(default_factory=list)
@@ -46,6 +49,9 @@ class ExportNames:
     adapters: dict[str, Adapter] = field(default_factory=dict)
     state_dict_problem: str = ""
     adapter_problem: str = ""
+    files: dict[str, str] = field(default_factory=dict)
+    config_problem: str = ""
+    tokenizer_problem: str = ""
 
     def to_json(self) -> str:
         """Returns the text that `from_json` reads; empty if there are no differences."""
@@ -75,6 +81,9 @@ class ExportNames:
                 },
                 state_dict_problem=str(values.get("state_dict_problem", "")),
                 adapter_problem=str(values.get("adapter_problem", "")),
+                files={name: str(x) for name, x in values.get("files", {}).items()},
+                config_problem=str(values.get("config_problem", "")),
+                tokenizer_problem=str(values.get("tokenizer_problem", "")),
             )
         except (AttributeError, KeyError, TypeError, RecursionError) as error:
             raise ValueError(repr(error)) from error
@@ -98,6 +107,8 @@ class ExportNames:
             adapters={} if adapter_problem else adapters,
             state_dict_problem=state_dict_problem,
             adapter_problem=adapter_problem,
+            files=parts[0].files,
+            config_problem=parts[0].config_problem,
         )
 
 

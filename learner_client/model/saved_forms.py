@@ -23,6 +23,7 @@ from learner_client.model.module_buffers import persistent_buffers
 from learner_client.model.parameters import ModuleParameters, plain_name
 from learner_client.model.parts import module_of
 from learner_client.model.placed import PlacedModel
+from learner_client.model.pretrained_files import defined_class, pack_config, pack_tokenizer
 from learner_client.model.recipes import Recipe, RecipeRecorder, sources_of
 
 _LOG = logging.getLogger("learner_client")
@@ -47,7 +48,7 @@ def describe_names(model: nn.Module) -> ExportNames:
         if model.is_renamed:  # The rank's own state_dict() then says nothing about the whole model.
             return names
         model = module_of(list(model.parts))
-    # Both run the user's code in a way that it may not expect, which must not prevent training.
+    # These run the user's code in a way that it may not expect, which must not prevent training.
     try:
         if any(map(_customizes_state_dict, model.modules())):
             names = _describe_state_dict(model, shapes)
@@ -55,24 +56,39 @@ def describe_names(model: nn.Module) -> ExportNames:
         _LOG.debug("state_dict() cannot be described for exports", exc_info=True)
         names = ExportNames(state_dict_problem=repr(error)[:200])
     try:
+        names = dataclasses.replace(names, files=pack_config(model))
+    except Exception as error:
+        _LOG.debug("the configuration cannot be kept for exports", exc_info=True)
+        names = dataclasses.replace(names, config_problem=repr(error)[:200])
+    try:
         return dataclasses.replace(names, adapters=_describe_adapters(model, shapes))
     except Exception as error:
         _LOG.debug("the adapter cannot be described for exports", exc_info=True)
         return dataclasses.replace(names, adapter_problem=repr(error)[:200])
 
 
-def export_names_of(parameters: object) -> str:
+def export_names_of(parameters: object, tokenizer: object = None) -> str:
     """Returns the JSON for the join of a module or an island; empty for other ``Parameters``."""
     if isinstance(parameters, ModuleParameters):
         names = describe_names(parameters.module)
     else:
         names = getattr(parameters, "export_names", ExportNames())
+    if tokenizer is not None:
+        names = _with_tokenizer(names, tokenizer)
     if len(text := names.to_json()) <= _MAX_JSON_BYTES:
         return text
     problem = f"its description exceeds {_MAX_JSON_BYTES >> 20} MiB"
     return ExportNames(
         state_dict_problem=problem, adapter_problem=problem if names.adapters else ""
     ).to_json()
+
+
+def _with_tokenizer(names: ExportNames, tokenizer: object) -> ExportNames:
+    try:
+        return dataclasses.replace(names, files=names.files | pack_tokenizer(tokenizer))
+    except Exception as error:  # The export says so, and training does not depend on it.
+        _LOG.debug("the tokenizer cannot be kept for exports", exc_info=True)
+        return dataclasses.replace(names, tokenizer_problem=str(error)[:200] or repr(error))
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -233,8 +249,7 @@ def _config_of(tuned: Any, name: str) -> dict[str, Any]:  # noqa: ANN401 - a mod
         config.get("base_model_name_or_path") or vars(base).get("name_or_path") or None
     )
     if config.get("task_type") is None:
-        # FSDP2 gives a module a class of its own.
-        kind = next(x for x in type(base).__mro__ if not x.__module__.startswith("torch.dist"))
+        kind = defined_class(base)
         config["auto_mapping"] = {
             "base_model_class": kind.__name__,
             "parent_library": kind.__module__,

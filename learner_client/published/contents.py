@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ import torch
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client.errors import some_of
 from learner_client.model.export_names import ExportNames
+from learner_client.model.pretrained_files import CONFIG_FILE, TOKENIZER_FILES, unpack
 from learner_client.model.recipes import Recipe, evaluate, sources_of
 from learner_client.model.safetensors_io import Entry
 from learner_client.published.model import PublishedModel
@@ -33,6 +35,7 @@ class Contents:
         entries: its tensors, which are read on demand.
         folder: its folder below the export's directory; empty for that directory.
         adapter_config: the contents of ``adapter_config.json``; None for a whole model.
+        files: the configuration and the tokenizer's files that go with it, by name.
         lacking: names of the tensors that belong into it, but that the run does not hold.
         notes: sentences for the user about what is missing, each with its remedy.
     """
@@ -40,6 +43,7 @@ class Contents:
     entries: list[Entry]
     folder: str = ""
     adapter_config: dict[str, Any] | None = None
+    files: dict[str, bytes] = field(default_factory=dict)
     lacking: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
 
@@ -60,6 +64,8 @@ def contents_of(
         forms = _adapters(model, tensors, described) if has_adapters else []
         if names != "adapter":
             forms.append(_whole_model(model, tensors, described, notes_gaps=not forms))
+        if forms:
+            _add_files(forms, described, as_float32=as_float32)
     if not forms:
         why = described.adapter_problem or "it trains none, or was begun by an earlier release"
         raise UsageError(
@@ -67,6 +73,31 @@ def contents_of(
             f"the run has no PEFT adapter ({why}); leave out --names, or {_THROUGH_THE_MODEL}",
         )
     return forms
+
+
+def _add_files(forms: list[Contents], described: ExportNames, *, as_float32: bool) -> None:
+    """Gives the tokenizer to the first form in each folder, and the configuration to the model."""
+    files, last = unpack(described.files), forms[-1]
+    tokenizer = {name: files.pop(name) for name in files.keys() & TOKENIZER_FILES}
+    for contents in {x.folder: x for x in reversed(forms)}.values():
+        contents.files.update(tokenizer)
+    if described.tokenizer_problem:
+        forms[0].notes.append(
+            f"not included: the tokenizer ({described.tokenizer_problem}); add it with "
+            "tokenizer.save_pretrained"
+        )
+    problem = described.config_problem
+    if files and last.lacking:
+        problem = "from_pretrained would fill the missing tensors with random values"
+    if problem:
+        last.notes.append(
+            f"not included: {CONFIG_FILE} ({problem}); for a whole folder, {_THROUGH_THE_MODEL}"
+        )
+    elif last.adapter_config is None:
+        if as_float32 and CONFIG_FILE in files:
+            config = json.loads(files[CONFIG_FILE]) | {"dtype": "float32"}
+            files[CONFIG_FILE] = (json.dumps(config, indent=2) + "\n").encode()
+        last.files.update(files)
 
 
 class _Tensors:

@@ -18,6 +18,7 @@ from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.files import fsync_path, storage_errors
 from decoupled_diloco.values.urls import Url
 from learner_client.errors import some_of
+from learner_client.model.pretrained_files import TOKENIZER_FILES
 from learner_client.model.safetensors_io import Entry, iter_file
 from learner_client.published.contents import Contents, Names, contents_of
 from learner_client.published.model import PublishedModel
@@ -34,7 +35,7 @@ _WEIGHTS: Final = re.compile(r"model(-\d{5,}-of-\d{5,})?\.safetensors")
 
 
 class Export(NamedTuple):
-    """The files that an export wrote, and the forms of the model that they hold."""
+    """The weights' files that an export wrote, and the forms of the model that they hold."""
 
     files: list[Path | Url]
     forms: list[Contents]
@@ -51,7 +52,8 @@ def write_export(
     """Writes ``model.safetensors``, or shards and their index, and PEFT adapters, tensor by tensor.
 
     Weights that the directory holds under these names are replaced once all new files are
-    complete. Other files are left alone. So is a base model beside which an adapter is written.
+    complete. Other files are left alone, including a configuration or a tokenizer. So is a base
+    model beside which an adapter is written.
 
     Args:
         model: what to write.
@@ -82,9 +84,38 @@ def write_export(
         else:
             files = _weight_files(model, {ADAPTER_FILE: contents.entries})
             files[ADAPTER_CONFIG_FILE] = _json(contents.adapter_config)
-        write_files(folder, files)
+        write_files(folder, files | _missing_files(folder, contents))
         export.files.extend(folder / name for name in files)
     return export
+
+
+def _missing_files(folder: Path | Url, contents: Contents) -> dict[str, objects.Blocks]:
+    """Returns the form's other files that a folder lacks, and notes those that it has otherwise."""
+    if not contents.files:
+        return {}
+    if isinstance(folder, Url):
+        present = set(objects.sizes(folder))
+    else:
+        with storage_errors(folder, "reading"):
+            present = {path.name for path in folder.glob("*")}
+    kept = present & contents.files.keys()
+    differing = {name for name in kept if _read(folder / name) != contents.files[name]}
+    # The files of two tokenizers must not be mixed.
+    if (differing | (present - kept)) & TOKENIZER_FILES:
+        differing |= contents.files.keys() & TOKENIZER_FILES - present
+    if differing:
+        contents.notes.append(
+            f"{folder} has files of its own, which are kept instead of the run's "
+            f"{some_of(sorted(differing))}; to get those, export into another directory"
+        )
+    return {name: iter([x]) for name, x in contents.files.items() if name not in kept | differing}
+
+
+def _read(path: Path | Url) -> bytes:
+    if isinstance(path, Url):
+        return objects.read(path)
+    with storage_errors(path, "reading"):
+        return path.read_bytes()
 
 
 def write_files(directory: Path | Url, contents: Mapping[str, objects.Blocks]) -> None:

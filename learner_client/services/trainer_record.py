@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.endings import RunProgress
+from learner_client.core.origin import Origin
 from learner_client.core.trainer_count import Count
 from learner_client.services.script import Guess, Script
 from learner_client.session import Session, View
@@ -53,6 +54,12 @@ class TrainerRecord:
     def progress(self) -> RunProgress:
         """The run's, including that of a branch's parent."""
         return self._view().progress
+
+    @property
+    def origin(self) -> Origin:
+        """The run's identity and history. It is empty in local mode, and except on rank 0."""
+        session = self._script.session
+        return Origin() if session is None else session.grant.origin
 
     def declare_trainer(self) -> None:
         """Lets a restored run prefer its own optimizer state to the trainer's. Call it first."""

@@ -255,6 +255,28 @@ def test_wandb_learns_whether_the_training_crashed(ending, exit_code, tmp_path):
     assert exit_codes(offline.read_bytes()) == [exit_code]
 
 
+def test_a_restarted_learner_continues_its_wandb_run(serve, tmp_path, monkeypatch):
+    run, calls = serve(num_learners=2), []
+
+    def init(**options):
+        calls.append((options.get("id"), options.get("resume")))
+        if len(calls) == 4:
+            raise wandb.errors.CommError("the run was deleted")
+        return contextlib.nullcontext()
+
+    monkeypatch.setattr(wandb, "init", init)
+    monkeypatch.setenv("WANDB_MODE", "online")
+    for name in "abaa":
+        with (
+            Learner(ByteModel(), address=run.address, learner_id=name) as learner,
+            Trackers(learner, ["wandb"], folder=tmp_path, name=name),
+        ):
+            pass
+    first, other, restarted, refused, anew = calls
+    assert first == restarted == refused != other
+    assert (first[1], anew) == ("allow", (None, None))
+
+
 def exit_codes(log: bytes) -> list[int]:
     """Of a W&B file within one block: a header, then records after 7 bytes with their length."""
     at, found = 7, []
