@@ -1,10 +1,11 @@
-"""Reads the memory and disk space of this machine, within the cgroups of this process."""
+"""Reads the cores, memory and disk space of this machine, within the cgroups of this process."""
 
 from __future__ import annotations
 
 import math
+import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -45,6 +46,22 @@ _FILES: Final = {
     ),
 }
 """By controller, which is empty in cgroup v2."""
+
+_CPU_FILES: Final = {"": ("cpu.max",), "cpu": ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
+"""Likewise, the files that hold the quota and its period."""
+
+
+def cores(root: Path = _ROOT) -> float:
+    """Returns the cores that this process may use, within the CPU quotas of its cgroups."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    found = [float(count or 1)]
+    for folder, controller in _folders(root, _CPU_FILES):
+        with suppress(OSError, ValueError):  # not mounted here, or "max"
+            text = " ".join((folder / x).read_text() for x in _CPU_FILES[controller])
+            quota, period = map(int, text.split())
+            if quota > 0:
+                found.append(quota / period)
+    return min(found)
 
 
 def free_memory(root: Path = _ROOT) -> int | None:
@@ -107,13 +124,18 @@ def nearest_existing(folder: Path) -> Path:
 
 def _cgroups(root: Path) -> list[tuple[Path, _Files]]:
     """Returns the memory cgroup of this process, and its ancestors."""
+    return [(folder, _FILES[controller]) for folder, controller in _folders(root, _FILES)]
+
+
+def _folders(root: Path, wanted: Collection[str]) -> list[tuple[Path, str]]:
+    """Returns this process's cgroups for some controllers and their ancestors, with each name."""
     found = []
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
-            _, controller, path = line.split(":", 2)
-            if controller in _FILES:
+            _, controllers, path = line.split(":", 2)
+            for controller in (x for x in controllers.split(",") if x in wanted):
                 own, mount = Path(path.lstrip("/")), root / "sys/fs/cgroup" / controller
-                found += [(mount / x, _FILES[controller]) for x in (own, *own.parents)]
+                found += [(mount / x, controller) for x in (own, *own.parents)]
     return found
 
 

@@ -52,6 +52,7 @@ from synchronizer_server.membership import (
     RedisLease,
     RedisMembership,
 )
+from synchronizer_server.merge.flattening import threads_for
 from synchronizer_server.node.assembly import Resources
 from synchronizer_server.node.election_setup import Election, new_election
 from synchronizer_server.node.node import Node
@@ -138,7 +139,7 @@ class Server:
         settings = self._settings
         self._check_addresses()
         snapshots, uploads = await self._open_snapshots()
-        _prepare_process(settings)
+        _prepare_process(settings, self._run)
         membership, lease_store = self._open_membership()
         store = DiskStore(
             settings.store,
@@ -440,11 +441,11 @@ async def _until_stopped(serving: Awaitable[None]) -> int:
     return EXIT_TERMINATED
 
 
-def _prepare_process(settings: ServerSettings) -> None:
+def _prepare_process(settings: ServerSettings, run: RunSettings | None = None) -> None:
     """Sets up the limits, the allocator and the kernels, and warns if these are the slow ones."""
     open_files.raise_limit()
     tune_allocator(one_heap=True)
-    use_threads(settings.threads)
+    use_threads(threads_for(settings.threads, run or RunSettings()))
     if this_platform().kernels != "C":
         logger.warning("merging with NumPy: %s", NUMPY_REMEDY)
 

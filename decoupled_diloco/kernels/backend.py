@@ -26,8 +26,8 @@ __all__ = [
     "NUMPY_REMEDY",
     "combine",
     "copy",
-    "has_threads",
     "matmul",
+    "num_threads",
     "outer_step",
     "run_each",
     "run_hashed",
@@ -45,7 +45,8 @@ NUMPY_REMEDY: Final = (
     "make kernels)"
 )
 
-_pools: Final[list[ThreadPoolExecutor]] = []
+_pools: Final[dict[int, ThreadPoolExecutor]] = {}
+"""The one pool by its number of threads; empty for one thread."""
 
 
 def this_platform() -> Platform:
@@ -55,12 +56,15 @@ def this_platform() -> Platform:
 
 def use_threads(count: int) -> None:
     """Sets the number of threads that this process runs kernels on. No result depends on it."""
-    _pools[:] = [ThreadPoolExecutor(count, thread_name_prefix="kernels")] if count > 1 else []
+    if count != num_threads():
+        _pools.clear()
+        if count > 1:
+            _pools[count] = ThreadPoolExecutor(count, thread_name_prefix="kernels")
 
 
-def has_threads() -> bool:
-    """Whether this process runs kernels on more than one thread."""
-    return bool(_pools)
+def num_threads() -> int:
+    """Returns the number of threads that this process runs kernels on."""
+    return max(_pools, default=1)
 
 
 def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
@@ -72,7 +76,8 @@ def run_ranges(num_elements: int, work: Callable[[int, int], T]) -> list[T]:
 
 def run_each(work: Callable[[A, A], T], jobs: Sequence[tuple[A, A]]) -> list[T]:
     """Calls ``work(*job)`` for each job on the kernels' threads, for which it must not wait."""
-    run = _pools[0].map if _pools and len(jobs) > 1 else map
+    pool = _pools.get(num_threads())
+    run = pool.map if pool and len(jobs) > 1 else map
     return list(run(lambda job: work(*job), jobs))
 
 

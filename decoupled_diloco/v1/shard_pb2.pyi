@@ -49,7 +49,7 @@ class ControlRequest(_message.Message):
     forget: _builtins.int
     """Number of an expected range or a sum that is no longer needed."""
     reach_peers: _builtins.bool
-    """Fails unless the shard can read from all other shards, which must know the run."""
+    """Calls all other shards, which must know the run. The result's message is empty if they answer."""
     @_builtins.property
     def hello(self) -> Global___ShardHello:
         """Opens the stream. The result is a ShardInfo."""
@@ -914,22 +914,26 @@ class GradientPart(_message.Message):
     GROUP_ID_FIELD_NUMBER: _builtins.int
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
+    IS_PROBE_FIELD_NUMBER: _builtins.int
     group_id: _builtins.str
     """The caller's ShardHello.group_id."""
     global_step: _builtins.int
-    """Global step of the round; 0 asks for an empty answer, which shows that the shard is reachable."""
+    """Global step of the round."""
     start: _builtins.int
     """Its first element, counted from the start of the fragment."""
+    is_probe: _builtins.bool
+    """True asks for an empty part, which only shows that the shard can be read."""
     def __init__(
         self,
         *,
         group_id: _builtins.str = ...,
         global_step: _builtins.int = ...,
         start: _builtins.int = ...,
+        is_probe: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["global_step", b"global_step", "group_id", b"group_id", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["global_step", b"global_step", "group_id", b"group_id", "is_probe", b"is_probe", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

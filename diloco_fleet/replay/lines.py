@@ -62,6 +62,8 @@ def _round(round_: TapeRound) -> str:
     parts += [f"without {learner_id} ({why})" for learner_id, why in sorted(round_.dropped.items())]
     if round_.damping:
         parts.append(f"damped by a factor of {round_.damping:.2f}")
+    if round_.skips_flattening:
+        parts.append("not flattened")
     if round_.frozen_pieces:
         parts.append(f"{len(round_.frozen_pieces)} frozen pieces")
     if round_.HasField("rolled_back_to"):

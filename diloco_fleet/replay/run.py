@@ -222,7 +222,8 @@ class _Stage:
                 momentum = before.state.momentum
                 merger.add(step, p, staged, item.weight, shift=shift, momentum=momentum, age=age)
         version = Version(*merge.before[1:], before.state.digest())
-        gradient = merger.take_sum(step, merge.round.damping or 1.0)
+        damping, skips = merge.round.damping or 1.0, merge.round.skips_flattening
+        gradient = merger.take_sum(step, damping, skips_flattening=skips)
         merged = merger.merge(
             step,
             p,

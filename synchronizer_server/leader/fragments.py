@@ -9,6 +9,7 @@ from typing import Protocol
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments.arrivals import Arrivals
@@ -45,6 +46,10 @@ class Fragments(Protocol):
     @property
     def addresses(self) -> Sequence[str]:
         """Where learners send and fetch ranges; empty if the leader takes whole fragments."""
+
+    @property
+    def hub(self) -> Hub:
+        """What the holders of the fragments have for flattening."""
 
     @property
     def can_damp(self) -> bool:
@@ -149,6 +154,7 @@ class Fragments(Protocol):
         compress: bool,
         damping: float,
         frozen: Sequence[int],
+        skips_flattening: bool,
     ) -> Merged | None:
         """Takes a round's outer step; see `Merger.merge`. Returns None if its sum is lost."""
 

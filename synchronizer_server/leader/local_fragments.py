@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from functools import partial
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import Final, NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -16,6 +17,7 @@ from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.capacity.flattening import Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.fragments import fetches
@@ -61,6 +63,11 @@ class LocalFragments:
         self.num_sums_lost = 0
         self.max_parts = deps.max_parts
         self.arrivals = Arrivals(stripes)
+
+    @cached_property
+    def hub(self) -> Hub:
+        """See `Fragments`."""
+        return Hub.of_this_process()
 
     @property
     def ranges(self) -> NoReturn:
@@ -168,24 +175,31 @@ class LocalFragments:
         compress: bool,
         damping: float,
         frozen: Sequence[int],
+        skips_flattening: bool,
     ) -> Merged:
         """See `Fragments`."""
         base = self._updates.version(fragment)
         state = self._updates.state(fragment)
-        merger = self._committer.merger
-        return await self._deps.tensors_runner.submit(
-            lambda: merger.merge(
+        merger, clock = self._committer.merger, self._deps.clock
+
+        def merge() -> Merged:
+            began = clock()
+            gradient = merger.take_sum(global_step, damping, skips_flattening=skips_flattening)
+            flattening_s = clock() - began
+            merged = merger.merge(
                 global_step,
                 fragment,
                 base,
                 state,
                 chosen=chosen,
                 compress=compress,
-                gradient=merger.take_sum(global_step, damping),
+                gradient=gradient,
                 frozen=frozen,
                 on_gradient=partial(self._write_ahead, fragment),
             )
-        )
+            return replace(merged, flattening_s=flattening_s)
+
+        return await self._deps.tensors_runner.submit(merge)
 
     def _write_ahead(self, fragment: int, entry: LogEntry) -> None:
         """Lets the store write a large gradient during the outer step. Runs in the tensor job."""

@@ -12,6 +12,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.telemetry.records import SiteTotals
+from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import SetAside
@@ -23,6 +24,7 @@ from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.frozen_pieces import FrozenPieces
 from synchronizer_server.leader.sites.routing import Sites
+from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
 
@@ -30,6 +32,11 @@ logger = logging.getLogger(__name__)
 
 PERSIST_RETRY_S: Final = 1.0
 """Wait before a failed commit is tried again, seconds."""
+
+_PLAIN_STEPS: Final = (
+    "rounds take Nesterov's plain step, which learns less per token, because {}. A new run with "
+    "recipe = classic needs no flattening"
+)
 
 
 class RoundWork:
@@ -64,6 +71,7 @@ class RoundWork:
         self._handle = handle
         self._quiet_until = 0  # a series of damped rounds is logged once
         self._has_warned = False
+        self._budget: FlatteningBudget | None = None
         self.codecs = codecs
         self.frozen = FrozenPieces()
 
@@ -92,11 +100,37 @@ class RoundWork:
         compress = self.codecs.compresses(chosen)
         damping = self._damping(step)
         frozen = self._frozen_in(step)
+        skips = self._skips_flattening(effect)
         if self._deps.tape is not None:
-            self._deps.tape.merging(step, frozen, skips_flattening=False)
-        return await self._fragments.merge(
-            step, effect.fragment, chosen, compress=compress, damping=damping, frozen=frozen
+            self._deps.tape.merging(step, frozen, skips_flattening=skips)
+        merged = await self._fragments.merge(
+            step,
+            effect.fragment,
+            chosen,
+            compress=compress,
+            damping=damping,
+            frozen=frozen,
+            skips_flattening=skips,
         )
+        if merged is not None and self._budget is not None and not skips:
+            self._budget.observe(effect.fragment, merged.flattening_s)
+        return merged
+
+    def _skips_flattening(self, effect: fx.MergeRound) -> bool:
+        """Decides whether a round takes the plain step, and reports when that begins and ends."""
+        deps = self._deps
+        if not may_skip_flattening(deps.settings):
+            return False
+        hub = self._fragments.hub
+        if self._budget is None:
+            layout = deps.committer.merger.layout
+            self._budget = FlatteningBudget(layout, deps.settings, len(hub.memory))
+        before, period_s = self._budget.problem, deps.core.state.pace.opening_interval_s()
+        skips = self._budget.skips(effect.global_step, effect.fragment, hub, period_s)
+        if (problem := self._budget.problem) != before:
+            message = _PLAIN_STEPS.format(problem) if problem else ""
+            deps.warnings.set(Reason.FLATTENING_SKIPPED, "hub", message)
+        return skips
 
     def _frozen_in(self, global_step: int) -> list[int]:
         """Returns the pieces that a round leaves as they are."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
@@ -31,6 +33,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import (
     WatchResponse,
 )
 from decoupled_diloco.values.versions import DigestKind, Version
+from synchronizer_server.capacity.flattening import NO_KERNELS, Hub
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.core.rounds import RoundState
@@ -44,6 +47,7 @@ from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Handle, Spawn
 from synchronizer_server.leader.shard_pushes import ShardPushes, relay_range
 from synchronizer_server.leader.shard_updates import relay_fetch, whole_update
+from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.rpc.stripes import (
     StripedPushes,
     WatchStripes,
@@ -56,6 +60,9 @@ from synchronizer_server.store.logs import Cut
 from synchronizer_server.store.snapshot_ranges import SnapshotRanges
 
 logger = logging.getLogger(__name__)
+
+PEERS_RETRY_S: Final = 30.0
+"""Seconds until shards that did not reach each other try again."""
 
 _CONNECTING: Final = "connecting to the shards"
 _LOGGED: Final = (RoundState.MERGED, RoundState.PERSISTING)
@@ -93,11 +100,24 @@ class ShardedFragments:
         self._pinned: tuple[Version, ...] = ()
         self._saving: asyncio.Task[None] | None = None
         self._changes = ChangeLogger(logger)
+        self._checked: Group | None = None
+        self._apart = ""  # why the shards of the checked group do not reach each other
 
     @property
     def addresses(self) -> Sequence[str]:
         """See `Fragments`."""
         return self._shards.advertised
+
+    @property
+    def hub(self) -> Hub:
+        """See `Fragments`."""
+        infos = [view.info for view in self._shards.views]
+        if not all(x.can_skip_flattening for x in infos):
+            obstacle = "a shard is older than release 0.6.0; upgrade the shards"
+        else:
+            obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
+        memory = tuple(x.memory_limit_bytes or math.inf for x in infos)
+        return Hub(min(x.cores for x in infos), memory, obstacle)
 
     @property
     def can_damp(self) -> bool:
@@ -202,6 +222,7 @@ class ShardedFragments:
         else:
             self._describe(group)
             await group.commit(cut.record.versions, self._pinned)
+            await self._check_peers(group)
         if group.lost.done():
             return
         self._describe(group)
@@ -211,6 +232,24 @@ class ShardedFragments:
         self._handle(ev.ShardsChanged(problem=""))
         if self._deps.replicas is not None:
             self._deps.replicas.barrier.shards_changed(are_serving=True)
+
+    async def _check_peers(self, group: Group) -> None:
+        """Finds out whether the shards reach each other, before a group's first round.
+
+        Otherwise each attempt to flatten would end the group, and no round would ever be merged.
+        """
+        is_needed = may_skip_flattening(self._deps.settings) and group.can_skip_flattening
+        if is_needed and group is not self._checked:
+            self._checked, self._apart = group, await group.reach_peers()
+            if self._apart:
+                self._spawn(self._check_peers_again(group))
+
+    async def _check_peers_again(self, group: Group) -> None:
+        with suppress(DilocoError):  # the group has ended, and the next one is checked anew
+            while self._apart:
+                await asyncio.sleep(PEERS_RETRY_S)
+                if not await group.reach_peers() and group is self._checked:
+                    self._apart = ""
 
     def _describe(self, group: Group) -> None:
         if self._run is not None:
@@ -316,6 +355,7 @@ class ShardedFragments:
         compress: bool,
         damping: float,
         frozen: Sequence[int],
+        skips_flattening: bool,
     ) -> Merged | None:
         """Runs the first phase. Returns None if the connection that held the sum has ended."""
         group = self.group
@@ -326,6 +366,7 @@ class ShardedFragments:
             compress=compress,
             damping=damping,
             frozen_pieces=frozen,
+            skips_flattening=skips_flattening,
         )
         if group is None or (merged := await self._prepare(group, order)) is None:
             return None
@@ -357,16 +398,17 @@ class ShardedFragments:
         version = Version(self._deps.claim.term, order.global_step, prepared.digest)
         state = ShardedState.of(version, len(self._shards))
         if prepared.is_whole or order.HasField("roll_back_to"):
-            return Merged(state=state, update=Update.full(fragment, version, state.published))
-        update = Update(
-            fragment=fragment,
-            base=self._deps.committer.updates.version(fragment),
-            result=version,
-            codec=codec_in_force(self._deps.settings.codec_down, order.codec),
-            num_elements=group.ranges(fragment)[-1].stop,
-            payload=b"",
-        )
-        return Merged(state=state, update=update)
+            update = Update.full(fragment, version, state.published)
+        else:
+            update = Update(
+                fragment=fragment,
+                base=self._deps.committer.updates.version(fragment),
+                result=version,
+                codec=codec_in_force(self._deps.settings.codec_down, order.codec),
+                num_elements=group.ranges(fragment)[-1].stop,
+                payload=b"",
+            )
+        return Merged(state=state, update=update, flattening_s=prepared.flattening_s)
 
     async def commit(self, record: RoundRecord, *, lacks_standby: bool) -> None:
         """Runs the second phase. The round may be published once this returns."""
@@ -374,6 +416,7 @@ class ShardedFragments:
             group = await self.serving()
             try:
                 await group.commit(record.versions, self._pinned, lacks_standby=lacks_standby)
+                await self._check_peers(group)
             except DilocoError as error:
                 group.fail(error)
             else:

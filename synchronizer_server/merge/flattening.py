@@ -1,14 +1,17 @@
-"""Warns of an outer optimizer that does not suit the size of a model's matrices."""
+"""The time and the threads that flattening takes, and warnings where it does not suit a model."""
 
 from __future__ import annotations
 
 import logging
+import math
 from typing import Final
 
-from decoupled_diloco.kernels.backend import has_threads
-from decoupled_diloco.layout import Layout, Piece
+from decoupled_diloco import machine
+from decoupled_diloco.kernels.backend import num_threads
+from decoupled_diloco.layout import Fragment, Layout, Piece
 from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.outer.matrices import matrices_in
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 
@@ -17,6 +20,28 @@ logger = logging.getLogger(__name__)
 _NARROW: Final = 1 / 8
 """The share of a matrix's directions below which tiles lose most of IsoLoCo's gain."""
 _LONG_ROUND_S: Final = 1.0
+
+
+def may_skip_flattening(run: RunSettings) -> bool:
+    """Whether a hub that cannot afford the run's flattening takes Nesterov's step instead."""
+    return run.recipe == FAST and run.outer_optimizer == "isoloco-wide"
+
+
+def threads_for(threads: int, run: RunSettings) -> int:
+    """Returns the kernels' threads in a process of the hub, given its setting ``threads``."""
+    return threads or (math.ceil(machine.cores()) if may_skip_flattening(run) else 1)
+
+
+def usable_cores() -> float:
+    """Returns the cores on which this process flattens."""
+    return min(num_threads(), machine.cores())
+
+
+def matrix_times_s(fragment: Fragment, run: RunSettings) -> list[float]:
+    """Returns the time that one core is expected to need for each matrix of a fragment."""
+    cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
+    matrices = matrices_in(fragment.pieces)
+    return [1e-9 * x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices]
 
 
 def warn_of_narrow_tiles(layout: Layout, run: RunSettings) -> None:
@@ -42,11 +67,9 @@ def _is_missed(piece: Piece, side: int) -> bool:
 
 def warn_of_one_thread(layout: Layout, run: RunSettings, num_shards: int) -> None:
     """Warns if the work on matrices would take long in a process that has the default threads."""
-    cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
-    matrices = (x for fragment in layout.fragments for x in matrices_in(fragment.pieces))
-    sync_ns = sum(x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices)
-    round_s = 1e-9 * sync_ns / layout.num_fragments / num_shards
-    if round_s > _LONG_ROUND_S and not has_threads():
+    sync_s = sum(sum(matrix_times_s(x, run)) for x in layout.fragments)
+    round_s = sync_s / layout.num_fragments / num_shards
+    if round_s > _LONG_ROUND_S and num_threads() == 1 and not may_skip_flattening(run):
         logger.warning(
             "%s takes about %.1f s per round on this process's one thread, and the learners' steps "
             "during that time are overwritten; give it more cores, and set --threads "

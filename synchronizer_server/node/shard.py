@@ -79,6 +79,7 @@ class ShardProcess:
                 dial_extras=partial(ExtraConnections.to, security=security),
                 measure=_Meter(settings).measure,
                 checkpoint_every=settings.checkpoint_every,
+                threads=settings.threads,
             )
             self._ports = Ports(settings, PORT_SIZING, security, refusals, is_shard=True)
             self._resources = stack.pop_all()

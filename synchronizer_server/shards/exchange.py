@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -20,12 +20,15 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
 from decoupled_diloco.outer.matrices import MatrixWork
+from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_message
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.v1 import shard_pb2 as pb
 from synchronizer_server.shards.ranges import Workers
 
 Responses = AsyncGenerator[pb.ReadResponse, None]
+
+_REACH_S: Final = 2 * CONNECT_TIMEOUT_S
 
 
 class _Spread(NamedTuple):
@@ -73,14 +76,19 @@ class MatrixExchange:
 
     async def apply(
         self, work: MatrixWork, global_step: int, ranges: Sequence[Range], vector: Floats
-    ) -> None:
+    ) -> float:
         """Applies a round's work in place to this shard's range of the gradient, fp32 [n].
+
+        Returns:
+            The seconds that it took.
 
         Raises:
             DilocoError: UNAVAILABLE if another shard cannot be read; MALFORMED.
         """
         if len(self._hello.addresses) != self._hello.num_shards:
             raise malformed("the leader did not name the other shards; upgrade it")
+        clock = asyncio.get_running_loop().time
+        began = clock()
         index = [x.shard for x in ranges].index(self._hello.shard)
         aligned = work.aligned(ranges)
         usual = _Spread(ranges, ranges[index], vector)
@@ -88,6 +96,25 @@ class MatrixExchange:
         await self._move(global_step, usual, whole)
         await self._workers.tensors.submit(partial(work.apply, whole.vector, whole.own.start))
         await self._move(global_step, whole, usual)
+        return clock() - began
+
+    async def reach_peers(self) -> str:
+        """Reads an empty part from every other shard. Returns the first problem, if any."""
+
+        async def reach(shard: int) -> str:
+            try:
+                async with asyncio.timeout(_REACH_S):
+                    await self._fetch(0, Range(shard, 0, 0))
+            except (DilocoError, TimeoutError):
+                return (
+                    f"shard {hello.shard} does not reach shard {shard} at {hello.addresses[shard]}"
+                    "; let the shards connect to each other at the leader's --shard-addresses"
+                )
+            return ""
+
+        hello = self._hello
+        others = (x for x in range(len(hello.addresses)) if x != hello.shard)
+        return next(filter(None, await asyncio.gather(*map(reach, others))), "")
 
     async def _move(self, global_step: int, source: _Spread, target: _Spread) -> None:
         for part, values in source.parts(target.ranges):
@@ -103,6 +130,7 @@ class MatrixExchange:
     async def _fetch(self, global_step: int, part: Range) -> Floats:
         hello, num_bytes = self._hello, 4 * part.num_elements
         wanted = pb.GradientPart(group_id=hello.group_id, global_step=global_step, start=part.start)
+        wanted.is_probe = not num_bytes
         request = pb.ReadRequest(run_id=hello.run_id, shard=part.shard, gradient=wanted)
         address = hello.addresses[part.shard]
         try:
@@ -129,11 +157,11 @@ class MatrixExchange:
             # A round that is collected again keeps its global step, but may have other pushes.
             if self._is_closed or wanted.group_id != self._hello.group_id:
                 raise DilocoError(Reason.UNAVAILABLE, "its connection to the leader has ended")
-            if key in self._offers:
+            if key in self._offers or wanted.is_probe:
                 break
             self._changed.clear()
             await self._changed.wait()
-        payload = bytes_of(self._offers.pop(key))
+        payload = bytes_of(self._offers.pop(key, np.empty(0, np.float32)))
         digest = await self._workers.reads.submit(partial(payload_digest, payload))
         yield pb.ReadResponse(file=pb.RangeFile(num_bytes=len(payload), digest=digest))
         offset = 0

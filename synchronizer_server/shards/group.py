@@ -7,6 +7,7 @@ shards drop what is not durable and start again from the synchronizer's newest r
 from __future__ import annotations
 
 import asyncio
+import copy
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -36,6 +37,7 @@ from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version, digest_of_slabs
 from synchronizer_server.core.events import PushKey
 from synchronizer_server.fragments.kept import FragmentVersion
+from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.rpc.compatibility import ShardSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.shards.announcing import RangedPush
@@ -190,11 +192,13 @@ class Prepared:
         digest: the digest of the whole published copy.
         update_bytes: the size of its update, over all shards.
         is_whole: whether some shard has no log entry for it, and so no change to send.
+        flattening_s: the longest time that a shard spent on whole matrices.
     """
 
     digest: bytes
     update_bytes: int
     is_whole: bool
+    flattening_s: float
 
 
 class Group:
@@ -260,6 +264,9 @@ class Group:
         if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
             return
         self._layout = layout
+        if may_skip_flattening(settings) and not self.can_skip_flattening:
+            # An older shard would flatten every round, or refuse the run. The step is the same.
+            settings = dataclasses.replace(settings, outer_optimizer="nesterov")
         runs = describe_run(
             description["layout"], {**dataclasses.asdict(settings), "trainer_json": ""}
         )
@@ -270,6 +277,21 @@ class Group:
             )
             for message in runs:
                 link.send(pb.ControlRequest(run=message))
+
+    @property
+    def can_skip_flattening(self) -> bool:
+        """Whether all shards flatten only when they are told to."""
+        return all(link.view.info.can_skip_flattening for link in self.links)
+
+    async def reach_peers(self) -> str:
+        """Has each shard call all others. Returns the first problem, or an empty string."""
+        # The first result shows that a shard knows the run, without which it would not answer.
+        await self._ask_all(pb.ControlRequest(load=pb.LoadVersions()))
+        results = await self._ask_all(pb.ControlRequest(reach_peers=True))
+        return next((x.message for x in results.values() if x.message), "")
+
+    async def _ask_all(self, request: pb.ControlRequest) -> dict[int, pb.ControlResponse]:
+        return await self._results({x.view.number: x.ask(copy.copy(request)) for x in self.links})
 
     def check_unused(self) -> None:
         """Raises STORE_LOST if shards hold rounds. Call it if the store has no record."""
@@ -403,7 +425,9 @@ class Group:
             self.links[shard].view.num_rounds += order.global_step > 0
         digest = digest_of_slabs(x.slab_digests[order.fragment] for x in results.values())
         is_whole = any(x.is_whole for x in results.values())
-        return Prepared(digest, sum(x.update_bytes for x in results.values()), is_whole)
+        update_bytes = sum(x.update_bytes for x in results.values())
+        flattening_s = max(x.flattening_seconds for x in results.values())
+        return Prepared(digest, update_bytes, is_whole, flattening_s)
 
     async def load(self, versions: Sequence[Version], sources: Sequence[str]) -> None:
         """Has the shards store versions and make them current, copying them from ``sources``."""
@@ -482,10 +506,7 @@ class Group:
     async def keep_only(self, versions: Collection[FragmentVersion]) -> None:
         """Has every shard keep its ranges of these versions for readers, and free all others."""
         named = [types_pb2.FragmentVersion(fragment=p, version=version_to(x)) for p, x in versions]
-        order = pb.KeepVersions(versions=named)
-        await self._results(
-            {x.view.number: x.ask(pb.ControlRequest(keep=order)) for x in self.links}
-        )
+        await self._ask_all(pb.ControlRequest(keep=pb.KeepVersions(versions=named)))
 
     # -- whole states -----------------------------------------------------------------------------
 

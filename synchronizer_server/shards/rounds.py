@@ -161,22 +161,22 @@ class Rounds:
             raise malformed(f"round {global_step} has no sum of fragment {fragment}")
         return self._prepare(order, None)
 
-    async def _take_sum(self, order: pb.PrepareRange) -> Floats | Sum:
-        """Computes this shard's range of `Merger.take_sum`."""
+    async def _take_sum(self, order: pb.PrepareRange) -> tuple[Floats | Sum, float]:
+        """Returns this shard's range of `Merger.take_sum`, and the seconds spent on matrices."""
         summing = self._merger.take_sum_collectively(order.global_step, order.damping or 1.0)
         gradient, work = await self._compute(order.global_step, summing)
-        if work is None:
-            return gradient
+        if work is None or order.skips_flattening:
+            return gradient, 0.0
         vector = await self._runner.submit(gradient.dense)
         ranges = ranges_of(self._ranges.layout, order.fragment, self._ranges.share.num_shards)
-        await self._exchange.apply(work, order.global_step, ranges, vector)
-        return vector
+        return vector, await self._exchange.apply(work, order.global_step, ranges, vector)
 
     async def _prepare(self, order: pb.PrepareRange, seed: Floats | None) -> pb.ControlResponse:
         global_step, fragment = order.global_step, order.fragment
         gradient: Floats | Sum | None = None
+        flattening_s = 0.0
         if order.WhichOneof("source") is None:
-            gradient = await self._take_sum(order)
+            gradient, flattening_s = await self._take_sum(order)
         state, version = self._ranges.state(fragment), self._ranges.version(fragment)
 
         def merge() -> Merged:
@@ -213,6 +213,7 @@ class Rounds:
             is_skipped=merged.is_skipped,
             is_whole=merged.entry is None,
             update_bytes=len(merged.update.payload),
+            flattening_seconds=flattening_s,
         )
 
 

@@ -12,8 +12,10 @@ from typing import Final
 
 import grpc.aio
 
+from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
+from decoupled_diloco.kernels import backend
 from decoupled_diloco.layout import MAX_SHARDS, Layout, Share
 from decoupled_diloco.rpc.extra_connections import (
     ANY_STREAM,
@@ -34,7 +36,7 @@ from decoupled_diloco.v1.synchronizer_pb2 import RangeRequest
 from decoupled_diloco.values.urls import path_or_url
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.fragments.updates import Update
-from synchronizer_server.merge.flattening import warn_of_one_thread
+from synchronizer_server.merge.flattening import threads_for, warn_of_one_thread
 from synchronizer_server.rpc.stripes import StripedWatches
 from synchronizer_server.shards.control_stream import Obeying
 from synchronizer_server.shards.description import read_run
@@ -70,6 +72,7 @@ class Shard:
         dial_extras: returns extra connections to it. Without it, a copy takes one connection.
         measure: returns the process's address, and its use of the machine.
         checkpoint_every: merges of a fragment between two of its checkpoints.
+        threads: the setting of that name. With 0, the run decides.
 
     Attributes:
         ranges: its part of the run; None until a synchronizer has described one.
@@ -91,7 +94,9 @@ class Shard:
         dial_extras: Callable[[str], ExtraConnections] | None = None,
         measure: Callable[[], pb.ShardInfo],
         checkpoint_every: int,
+        threads: int = 1,
     ) -> None:
+        self.threads, self._cores = threads, min(threads or math.inf, machine.cores())
         self.store, self.workers, self.dial = store, workers, dial
         self.dial_extras = dial_extras
         self.stripes = StripedWatches()
@@ -119,7 +124,8 @@ class Shard:
         info = self._measure()
         info.MergeFrom(self.totals)
         info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
-        info.keeps_cuts = True
+        info.keeps_cuts = info.can_skip_flattening = True
+        info.cores, info.has_c_kernels = self._cores, backend.IMPLEMENTATION == "C"
         return info
 
     @property
@@ -308,6 +314,8 @@ class Session(Obeying):
                 named = request.keep.versions
                 ranges.kept.keep_only((x.fragment, version_from(x.version)) for x in named)
                 self._outbox.put_nowait(pb.ControlResponse(number=number))
+            case "reach_peers":
+                self._answer(number, self._reach_peers())
             case "find_snapshot":
                 self._answer(number, self._find_snapshot(request.find_snapshot))
             case "save":
@@ -325,6 +333,8 @@ class Session(Obeying):
             shard.store.open_run(settings.run_id, layout.fingerprint)
             shard.store.defers_sync = run.defers_sync
             shard.store.sync()  # the durability may have been another until now
+            if not shard.threads:
+                backend.use_threads(threads_for(0, settings))
             if shard.ranges is None:
                 warn_of_one_thread(layout, settings, self._share.num_shards)
             return layout, settings
@@ -382,6 +392,9 @@ class Session(Obeying):
         rebuild = partial(ranges.state_at, order.fragment, version_from(order.version))
         await self._shard.workers.long_reads.submit(rebuild)
         return pb.ControlResponse()
+
+    async def _reach_peers(self) -> pb.ControlResponse:
+        return pb.ControlResponse(message=await self.exchange.reach_peers())
 
     async def _find_snapshot(self, folder: pb.SnapshotFolder) -> pb.ControlResponse:
         await self._open_snapshot(folder, self._share.num_shards)

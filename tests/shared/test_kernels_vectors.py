@@ -49,7 +49,7 @@ def everything(name: str) -> list[bytes]:
 @pytest.mark.parametrize("name", ["fp32", "bf16", "int8/1024", "int4", "e3m0/16"])
 def test_no_result_depends_on_the_threads_or_the_implementation(name, monkeypatch):
     native()
-    monkeypatch.setattr(backend, "_pools", [])
+    monkeypatch.setattr(backend, "_pools", {})
     expected = everything(name)
     for count in (2, 7):
         use_threads(count)

@@ -1,4 +1,4 @@
-"""Memory and disk space as a process in a cgroup finds them."""
+"""Cores, memory and disk space as a process in a cgroup finds them."""
 
 from __future__ import annotations
 
@@ -35,6 +35,22 @@ def test_free_memory_is_the_least_of_machine_and_cgroups(tmp_path, place, files,
     write_tree(tmp_path, place, files)
     assert machine.free_memory(tmp_path) == free
     assert machine.resident_memory(tmp_path) == 3072
+
+
+@pytest.mark.parametrize(
+    ("place", "files", "cores"),
+    [
+        (IN_V2, {"cpu.max": "150000 100000", "own/cpu.max": "max 100000"}, 1.5),
+        (IN_V2, {"cpu.max": "900000 100000"}, 4),
+        (("3:cpu,cpuacct:/x", "cpu"), {"cpu.cfs_quota_us": 50, "cpu.cfs_period_us": 100}, 0.5),
+        (("3:cpu,cpuacct:/x", "cpu"), {"cpu.cfs_quota_us": -1, "cpu.cfs_period_us": 100}, 4),
+        (IN_NONE, {}, 4),
+    ],
+)
+def test_cores_are_the_least_of_affinity_and_quotas(tmp_path, monkeypatch, place, files, cores):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(4), raising=False)
+    write_tree(tmp_path, place, files)
+    assert machine.cores(tmp_path) == cores
 
 
 @pytest.mark.parametrize(

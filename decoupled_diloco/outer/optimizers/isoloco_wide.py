@@ -26,6 +26,7 @@ SLOPE: Final = 1 / 8
 MAX_SIDE: Final = 2048
 """A matrix whose shorter side is longer is flattened in bands. That bounds the cost per element."""
 _NS_AT_MAX_SIDE: Final = 178.0  # from `make bench-flattening`
+_NS_WHEN_NARROW: Final = 35.0  # the passes over a matrix, which its products then hardly exceed
 
 
 class IsolocoWide(OuterOptimizer):
@@ -38,7 +39,7 @@ class IsolocoWide(OuterOptimizer):
     @classmethod
     def matrix_ns(cls, width: int) -> float:
         """See `OuterOptimizer`."""
-        return _NS_AT_MAX_SIDE * min(width / MAX_SIDE, 1.0)
+        return max(_NS_AT_MAX_SIDE * min(width / MAX_SIDE, 1.0), _NS_WHEN_NARROW)
 
     def matrix(self, gradient: Floats) -> None:
         """See `OuterOptimizer`."""

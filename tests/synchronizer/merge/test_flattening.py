@@ -2,6 +2,7 @@
 
 import pytest
 
+from decoupled_diloco import machine
 from decoupled_diloco.layout import TensorSpec, layout_in
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.merge import flattening
@@ -38,6 +39,15 @@ def test_tiles_that_miss_most_of_the_model(caplog, optimizer, shape, warns):
     ],
 )
 def test_wide_matrices_on_one_thread(caplog, monkeypatch, *, optimizer, width, has_threads, warns):
-    monkeypatch.setattr(flattening, "has_threads", lambda: has_threads)
+    monkeypatch.setattr(flattening, "num_threads", lambda: 1 + has_threads)
     flattening.warn_of_one_thread(*model(optimizer, (width, width)), 2)
     assert ("--threads" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("recipe", "setting", "threads"), [("fast", 0, 3), ("fast", 1, 1), ("classic", 0, 1)]
+)
+def test_only_the_recipe_takes_all_cores_by_default(monkeypatch, recipe, setting, threads):
+    monkeypatch.setattr(machine, "cores", lambda: 2.5)
+    run = RunSettings(recipe=recipe, outer_optimizer="isoloco-wide")
+    assert flattening.threads_for(setting, run) == threads
