@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from decoupled_diloco.config.fields import Group, check_limits, choice, quantity, setting
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
-from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
+from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
@@ -20,6 +20,9 @@ OUTER_OPTIMIZERS: Final = BUILT_IN
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSettings:
     """Everything that learners and synchronizer must agree on.
+
+    The defaults of the fields are those of the recipe ``classic``, and the field ``recipe`` sets no
+    other field. `from_recipe` builds the settings of a recipe.
 
     Callers validate codec names with `codecs.check_codecs`, because the pure cores import this
     module and it must not depend on torch.
@@ -37,8 +40,9 @@ class RunSettings:
     )
     recipe: str = choice(
         CLASSIC,
-        "fast or classic: the defaults of the outer optimizer, the codecs, H and P. Under fast, "
-        "learners also keep the steps that they take while a round is in flight",
+        "the defaults of the outer optimizer, the codecs, H and P. A new run that gives none of "
+        "these is fast: isoloco-wide, int4 and H = P = 12, and its learners keep the steps that "
+        "they take while a round is in flight. The defaults shown are those of classic",
         of=tuple(RECIPES),
         since="0.6.0",
     )
@@ -337,6 +341,20 @@ class RunSettings:
             )
 
     @staticmethod
+    def from_recipe(recipe: str = FAST, **values: Any) -> RunSettings:  # noqa: ANN401 - any setting
+        """Returns the settings that ``--recipe`` gives, with ``values`` as further flags."""
+        defaults = RunSettings.defaults_of(recipe, values.get("outer_optimizer"))
+        return RunSettings(**defaults | values)
+
+    @staticmethod
+    def defaults_of(recipe: str, outer_optimizer: str | None = None) -> dict[str, Any]:
+        """Returns a recipe's name and values. An optimizer that is not its own brings its rates."""
+        values = {"recipe": recipe, **RECIPES.get(recipe, {})}
+        if outer_optimizer and outer_optimizer != values.get("outer_optimizer"):
+            values |= load_optimizer(outer_optimizer).defaults
+        return values
+
+    @staticmethod
     def defaults_given(values: Mapping[str, object]) -> Mapping[str, object]:
         """Returns the defaults that depend on other settings; see `load_settings`."""
         return dict(load_optimizer(str(values["outer_optimizer"])).defaults)
@@ -347,6 +365,11 @@ class RunSettings:
         Release 0.1.0 does not know ``auto``. Until the layout is fixed, its default stands in.
         """
         return replace(self, strategy=str(strategy)) if self.strategy == AUTO else self
+
+    def with_long_interval(self) -> RunSettings:
+        """Returns these settings with the H and P of `LONG_INTERVAL`."""
+        values: dict[str, Any] = dict(LONG_INTERVAL)
+        return replace(self, **values)
 
     @property
     def has_end(self) -> bool:

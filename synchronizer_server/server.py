@@ -36,7 +36,7 @@ from decoupled_diloco.v1 import (
     synchronizer_pb2_grpc,
 )
 from decoupled_diloco.values.urls import Url
-from synchronizer_server.capacity.check import check_capacity
+from synchronizer_server.capacity.check import check_capacity, has_usual_memory
 from synchronizer_server.election.leadership import Candidate
 from synchronizer_server.http.facts import Sources
 from synchronizer_server.http.history import History
@@ -167,6 +167,9 @@ class Server:
             refusals=self._refusals,
             shards=(shards := self._shards(store, store_runner)),
             check_capacity=partial(check_capacity, settings, shards.views if shards else ()),
+            has_room=partial(has_usual_memory, shards.views if shards else ())
+            if self.choice is not None and self.choice.may_lengthen
+            else None,
             check_snapshots=self._snapshot_folder.check_before_seed if settings.peers else None,
             max_parts=settings.max_parts,
             scratch=settings.store,

@@ -85,15 +85,15 @@ class Loaded(Generic[T]):
                 lines.append(f"{prefix}{setting.name} = {text}  ({origin})")
         return lines
 
-    def to_toml(self) -> str:
+    def to_toml(self, *, without: Collection[str] = ()) -> str:
         """The resolved settings as a section of a TOML file, from which they load again.
 
-        Secrets, and optional settings that are not set, are left out.
+        Secrets, optional settings that are not set, and those in ``without`` are left out.
         """
         lines = [f"[{self.section}]"] if self.section else []
         for setting in settings_of(type(self.value)):
             value = getattr(self.value, setting.name)
-            if value is not None and not setting.secret:
+            if value is not None and not setting.secret and setting.name not in without:
                 lines.append(f"{setting.name} = {toml_value(value)}")
         return "\n".join(lines) + "\n"
 

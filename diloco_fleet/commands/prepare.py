@@ -50,7 +50,7 @@ def command(
 ) -> None:
     """Prepare a run directory for a fleet that `diloco run` does not start.
 
-    Writes the corpus, config.toml (all settings), and synchronizer.toml and trainer.json for
+    Writes the corpus, config.toml (the settings), and synchronizer.toml and trainer.json for
     `diloco-synchronizer serve --config ... --trainer-json-file ...`. Pass the directory to the
     learners and the evaluator as --run-dir.
 
@@ -64,6 +64,7 @@ def command(
     files = RunFiles(run_dir.resolve())
     kept = files.config if files.config.is_file() else None
     resolved = resolve(flags, os.environ, config, default_run_id=files.root.name, stored=kept)
+    resolved = resolved.without_recipe()
     with storage_errors(files.root, "creating"):
         files.root.mkdir(parents=True, exist_ok=True)
     with hold_run(files):
@@ -78,13 +79,16 @@ def command(
             write_key(key_file)
     for line in resolved.describe():
         click.echo(line)
+    if "recipe" in resolved.left_open:
+        click.echo("a run that is already in the synchronizer's store keeps its own recipe")
     click.echo(f"run {resolved.run.value.run_id} is prepared in {files.root}")
 
 
 def _synchronizer_toml(resolved: Resolved) -> str:
     """Returns section ``[run]`` without the defaults that an earlier release would refuse."""
-    text = resolved.run.to_toml()
+    text = resolved.run.to_toml(without=resolved.without_recipe().left_open)
     # Release 0.1.0 knows the strategy, but not its default.
     for name, value in (newer_defaults(RunSettings) | {"strategy": AUTO}).items():
-        text = text.replace(f"\n{name} = {toml_value(value)}\n", "\n")
+        if name != "recipe":  # A new run without it would be a fast one.
+            text = text.replace(f"\n{name} = {toml_value(value)}\n", "\n")
     return text

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -34,6 +35,7 @@ from diloco_fleet.local.plan import Plan, check_machine, make_plan
 from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
 from diloco_fleet.local.process import Restart, RestartPolicy
 from diloco_fleet.local.restore import (
+    begun_at,
     branch_from,
     resolve_branch,
     resume_from,
@@ -73,7 +75,7 @@ from diloco_fleet.view.screen import Screen, open_screen
 
 _MAIN_OPTIONS = (
     *("num_learners", "total_global_steps", "total_tokens", "run_id", "resume", "config"),
-    *("integration", "device", "sync_interval", "codec_up", "standby", "data"),
+    *("integration", "device", "recipe", "sync_interval", "codec_up", "standby", "data"),
 )
 
 
@@ -110,7 +112,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     help="length of the run, T; 0 runs until the scripts end or are stopped "
     "[default: 800, or 0 with --integration]",
 )
-@click_options(RunSettings, include=("total_tokens",))
+@click_options(RunSettings, include=("total_tokens", "recipe"))
 @_grouped_options
 @click.option(
     "--name", "--run-id", "run_id", help="id of the run [default: the date and a random word]"
@@ -190,7 +192,10 @@ def command(
         raise UsageError(
             Reason.CONFIG_CONFLICT, "--skip-data applies to a restore; also give --snapshot"
         )
-    prepared = _resume(config, run_dir, flags) if resume else _begin(config, run_dir, flags, source)
+    if resume:
+        prepared = _resume(config, run_dir, flags)
+    else:
+        prepared = _begin(config, run_dir, flags, source, snapshot)
     with prepared as (files, settings):
         given = settings
         if snapshot is not None and not resume and source is None:
@@ -243,7 +248,11 @@ def _restore(
 
 @contextmanager
 def _begin(
-    config: Path | None, run_dir: Path | None, flags: dict[str, object], parent: Path | Url | None
+    config: Path | None,
+    run_dir: Path | None,
+    flags: dict[str, object],
+    parent: Path | Url | None,
+    snapshot: str | None,
 ) -> Iterator[tuple[RunFiles, Resolved]]:
     """Resolves the settings and creates the run directory; undone if the body fails."""
     run_id = new_run_id(datetime.now(), random.Random())
@@ -251,7 +260,12 @@ def _begin(
         _keep_command(RunFiles(parent), flags)
         resolved = resolve_branch(flags, config, RunFiles(parent), run_id)
     else:
-        resolved = resolve(flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True)
+        load = partial(
+            resolve, flags, os.environ, config, default_run_id=run_id, prefers_isoloco=True
+        )
+        resolved = load()
+        if snapshot is not None:
+            resolved = load(begun=begun_at(parent or resolved.fleet.value.snapshots, snapshot))
     with new_run(run_dir or RUNS_FOLDER / resolved.run.value.run_id) as files:
         yield files, resolved
 

@@ -7,7 +7,7 @@ import os
 import random
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -131,7 +131,7 @@ class _Planner:
             *("--journal", str(self.files.metrics_of(name))),
             *trainer,
             *more,
-            *run_flags(self.resolved.run.value),
+            *run_flags(self.resolved.run.value, self.resolved.left_open),
         )
 
     def shards(self, replica: int, addresses: Sequence[str]) -> tuple[ProcessSpec, ...]:
@@ -374,11 +374,11 @@ def _check_size(num_learners: int) -> None:
         )
 
 
-def run_flags(run: RunSettings) -> list[str]:
+def run_flags(run: RunSettings, without: Collection[str] = ()) -> list[str]:
     """Returns the settings of a run as flags of the synchronizer, without the trainer's."""
     flags: list[str] = []
     for setting in settings_of(RunSettings):
-        if setting.name != "trainer_json":
+        if setting.name not in ("trainer_json", *without):
             flags += _flag(setting, getattr(run, setting.name))
     return flags
 

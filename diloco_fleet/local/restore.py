@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.corpus_options import READING
-from diloco_fleet.local.settings import Resolved, resolve, stored_fleet
+from diloco_fleet.local.settings import Resolved, begun_in, resolve, stored_fleet
 from diloco_fleet.run_files import RunFiles
 
 _NOT_INHERITED: Final = frozenset(
@@ -125,8 +126,24 @@ def resolve_branch(
     if not stored_fleet(parent.config).command:
         unkept |= {"data_length"}
     return resolve(
-        flags, os.environ, file, default_run_id=default_run_id, stored=parent.config, unkept=unkept
+        flags,
+        os.environ,
+        file,
+        default_run_id=default_run_id,
+        stored=parent.config,
+        unkept=unkept,
+        begun=begun_in(parent),
     )
+
+
+def begun_at(source: Path | Url | None, choice: str) -> dict[str, Any]:
+    """Returns the recipe of a snapshot's run, with its values; empty if the restore will fail."""
+    from synchronizer_server.node.branch import parent_snapshot, recipe_at
+
+    if source is not None:
+        with contextlib.suppress(DilocoError):
+            return recipe_at(source / str(parent_snapshot(source, choice).name))
+    return {}
 
 
 def without_foreign_snapshots(resolved: Resolved) -> tuple[Resolved, Path | Url | None]:

@@ -6,6 +6,7 @@ applies only to the processes on this machine.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import shlex
@@ -34,12 +35,15 @@ from decoupled_diloco.config.loading import (
     load_settings,
     read_section,
 )
-from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.recipe_choice import describe_recipe, given_in, load_with_recipe
+from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
+from diloco_fleet.run_files import RunFiles
 from learner_client.config.automatic import select
 from learner_client.config.command_line import split_command
 from learner_client.config.settings import ClientSettings, LauncherSettings
@@ -259,13 +263,17 @@ class Resolved:
         run: the synchronizer's settings.
         trainer: the shipped trainer's settings; unused if the learners run a user's command.
         fleet: the settings of the local processes.
+        recipe: the line about the run's recipe.
         notes: messages about the corpus, and about settings that are derived or deprecated.
+        left_open: the run settings that are only expected, because the synchronizer decides them.
     """
 
     run: Loaded[RunSettings]
     trainer: Loaded[TrainSettings]
     fleet: Loaded[FleetSettings]
+    recipe: str
     notes: tuple[str, ...] = ()
+    left_open: frozenset[str] = frozenset()
 
     @property
     def command(self) -> tuple[str, ...]:
@@ -281,11 +289,18 @@ class Resolved:
         """Returns one line per setting that was given now or is not the default, and the notes."""
         where = self.fleet.value.directory
         command = [f"command: {shlex.join(self.command)}  (in {where})"] if self.command else []
-        return [*command, *(line for x in self.sections for line in _chosen(x)), *self.notes]
+        chosen = (line for x in self.sections for line in _chosen(x))
+        return [*command, self.recipe, *chosen, *self.notes]
 
     def to_toml(self) -> str:
         """Returns a TOML file from which the same settings load again."""
-        return "\n".join(part.to_toml() for part in self.sections)
+        others = (part.to_toml() for part in self.sections[1:])
+        return "\n".join([self.run.to_toml(without=self.left_open), *others])
+
+    def without_recipe(self) -> Resolved:
+        """Leaves the recipe to a synchronizer whose store may hold a run that is unknown here."""
+        left_open = frozenset({"recipe", *DECIDING}) - given_in(self.run)
+        return dataclasses.replace(self, left_open=left_open)
 
     def with_corpus(self, corpus_hash: str, num_windows: int) -> Resolved:
         """Returns the settings with the corpus hash and, for leased data, the corpus length.
@@ -372,6 +387,7 @@ def resolve(
     prefers_isoloco: bool = False,
     stored: Path | None = None,
     unkept: frozenset[str] = frozenset(),
+    begun: Mapping[str, Any] = MappingProxyType({}),
 ) -> Resolved:
     """Resolves all three sections and fills in the values that one implies for another.
 
@@ -384,9 +400,10 @@ def resolve(
         environ: the environment.
         file: TOML file, or None.
         default_run_id: id of the run where none is given.
-        prefers_isoloco: whether IsoLoCo is the default where it suits the shipped trainer.
+        prefers_isoloco: whether a classic run takes IsoLoCo where it suits the shipped trainer.
         stored: the file of an existing run, for the settings that no other source gives.
         unkept: the settings that are not taken from that file.
+        begun: the recipe of the store or snapshot that the run continues, and its known values.
 
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
@@ -404,7 +421,7 @@ def resolve(
     implied = {"run_id": default_run_id, "total_global_steps": num_steps}
     replaced = _replaced_length(sources)
     implied |= dict.fromkeys(replaced, 0)
-    run = _load("run", sources, implied, replaced)
+    run = load_with_recipe(lambda x: _load("run", sources, {**implied, **x}, replaced), begun)
     if run.value.trainer_json:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -415,6 +432,10 @@ def resolve(
         implied["outer_optimizer"] = "isoloco"
         run = _load("run", sources, implied, replaced)
         notes = (*notes, 'run.outer_optimizer = "isoloco"  (for the shipped trainer)')
+    # The file of an earlier release has no recipe, and gives all the settings that decide it.
+    is_stored = "outer_optimizer" in _read(stored, "run") and "recipe" not in sources.given("run")
+    recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
+    is_open = run.value.recipe == FAST and not (given_in(run) | begun.keys()) & LONG_INTERVAL.keys()
     fleet.value.slow_factors(run.value.num_learners)
     _check_sites(fleet, run.value.num_learners)
 
@@ -422,7 +443,26 @@ def resolve(
     from decoupled_diloco.codecs import check_codecs
 
     check_codecs(run.value)
-    return Resolved(run=run, trainer=trainer, fleet=fleet, notes=(*warnings, *notes))
+    return Resolved(
+        run=run,
+        trainer=trainer,
+        fleet=fleet,
+        recipe=recipe,
+        notes=(*warnings, *notes),
+        left_open=frozenset(LONG_INTERVAL if is_open else ()),
+    )
+
+
+def begun_in(files: RunFiles) -> dict[str, Any]:
+    """Returns the recipe in a run's stores with its values; empty before the first record."""
+    # Imported late, because only an existing run needs the store.
+    from synchronizer_server.store.stored_settings import stored_settings
+
+    for store in (files.store_of(0), files.store_of(1)):
+        with contextlib.suppress(DilocoError):  # Damage is left to the synchronizer.
+            if stored := stored_settings(store):
+                return {x: stored[x] for x in ("recipe", *DECIDING) if x in stored}
+    return {}
 
 
 def _replaced_length(sources: _Sources) -> frozenset[str]:
@@ -451,10 +491,11 @@ def _check_sites(fleet: Loaded[FleetSettings], num_learners: int) -> None:
 
 
 def _suits_isoloco(run: Loaded[RunSettings], trainer: TrainSettings) -> bool:
-    """Whether a run pre-trains on text with AdamW, and leaves the outer step to the defaults."""
+    """Whether a classic run pre-trains on text with AdamW, and gives no outer optimizer or rate."""
     names = ("outer_optimizer", "outer_learning_rate", "outer_momentum")
     return (
-        all(run.origins[name] == "default" for name in names)
+        run.value.recipe == CLASSIC
+        and all(run.origins[name] == "default" for name in names)
         and trainer.inner_optimizer == "adamw"
         and not (trainer.init_from or preset_named(trainer.preset).patches_per_side)
     )
@@ -469,7 +510,8 @@ def resolve_resumed(
         UsageError: as `resolve`, or CONFIG_CONFLICT for another run's id.
     """
     run_id = str(_read(stored, "run").get("run_id", stored.parent.name))
-    resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored)
+    begun = begun_in(RunFiles(stored.parent))
+    resolved = resolve(flags, environ, file, default_run_id=run_id, stored=stored, begun=begun)
     if resolved.run.value.run_id != run_id:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
@@ -703,6 +745,8 @@ def _chosen(part: Loaded[Any]) -> list[str]:
     The file of a resumed run holds every setting.
     """
     defaults = {x.name: x.default for x in settings_of(type(part.value))}
+    if isinstance(part.value, RunSettings):
+        defaults |= RunSettings.defaults_of(part.value.recipe)
     repeated = {
         f"{part.section}.{name}"
         for name, origin in part.origins.items()

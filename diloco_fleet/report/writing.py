@@ -7,7 +7,7 @@ import shlex
 from typing import Final
 
 from decoupled_diloco.errors import UsageError
-from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve
+from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
 from diloco_fleet.report.figures import Report, compute_report, training_losses
 from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
@@ -32,7 +32,7 @@ def make_report(files: RunFiles) -> Report:
         UsageError: CONFIG_INVALID for a damaged ``config.toml``.
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
-    resolved = resolve({}, {}, files.config, default_run_id=files.root.name)
+    resolved = resolve_resumed({}, {}, None, files.config)
     metrics = read_metrics(files.metrics, MAX_LINES)
     run = resolved.run.value
     report = compute_report(

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, reason_of
-from decoupled_diloco.layout import Layout, TensorSpec, first_difference, layout_in
+from decoupled_diloco.layout import Layout, TensorSpec, first_difference
 from decoupled_diloco.protocol import PROTOCOL_VERSION, agree, protocol_range
 from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
@@ -26,11 +26,14 @@ from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.length import RunLength
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints, stated_by
+from synchronizer_server.leader.first_layout import RoomCheck, first_layout
 from synchronizer_server.leader.frozen import FrozenWeights, describe_frozen, shared_specs
+from synchronizer_server.leader.health.monitor import HealthMonitor
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.rpc.convert import (
     check_id,
@@ -41,6 +44,7 @@ from synchronizer_server.rpc.convert import (
     snapshot_from,
 )
 from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.run_layout import describe_recipe_values
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +67,7 @@ class JoinHandler:
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         origin: identity and history of the run. The first join of a new run adds the uid.
         parent: of a branch. Its data shards go on where they were, if possible under their ids.
+        has_room: see `first_layout`.
     """
 
     def __init__(
@@ -74,7 +79,9 @@ class JoinHandler:
         origin: RunOrigin,
         *,
         parent: Parent | None = None,
+        has_room: RoomCheck | None = None,
     ) -> None:
+        self._has_room = has_room
         self._inherited_shards = parent.shards if parent else {}
         self._inherited_steps = parent.local_steps if parent else {}
         self.origin = origin
@@ -281,11 +288,11 @@ class JoinHandler:
             if replicas is not None and replicas.leader.has_old_standby:
                 # It computes the layout from its own settings, which the handshake has compared.
                 settings = settings.resolved()
-            layout = await runner.submit(
-                lambda: layout_in(settings, tensors, request.layout_fingerprint)
+            layout, settled = await runner.submit(
+                lambda: first_layout(settings, tensors, request.layout_fingerprint, self._has_room)
             )
             self._check_fingerprint(request, layout)
-            await self._fix_layout(layout, frozen, request)
+            await self._fix_layout(layout, settled, frozen, request)
             return shared
         if self._frozen is None:
             description = await runner.submit(self._store.read_run)
@@ -316,7 +323,11 @@ class JoinHandler:
             )
 
     async def _fix_layout(
-        self, layout: Layout, frozen: list[FrozenTensor], request: pb.JoinRequest
+        self,
+        layout: Layout,
+        settings: RunSettings,
+        frozen: list[FrozenTensor],
+        request: pb.JoinRequest,
     ) -> None:
         engine, names = self._engine, request.export_names_json
         if self._check_snapshots is not None:
@@ -327,15 +338,18 @@ class JoinHandler:
             **describe_frozen(frozen),
             **describe_fingerprints(request),
             **({EXPORT_NAMES_KEY: names} if names else {}),
+            **describe_recipe_values(settings),
             "layout": layout_description(layout),
         }
         engine.fragments.check_serving()  # or no learner could upload the initial weights
         store_runner = engine.deps.committer.store_runner
-        await store_runner.submit(lambda: self._check_capacity(layout, engine.deps.settings))
+        await store_runner.submit(lambda: self._check_capacity(layout, settings))
         await store_runner.submit(lambda: self._store.open_run(description))
         if engine.deps.replicas is not None:
             engine.deps.replicas.leader.describe(description)
         engine.layout = layout
+        if settings.sync_interval != engine.deps.settings.sync_interval:
+            self._lengthen(settings)
         engine.handle(ev.LayoutFixed(num_fragments=layout.num_fragments, strategy=layout.strategy))
         settings = engine.deps.settings = engine.core.state.settings
         engine.deps.committer.begin(Merger(layout, settings, engine.core.state.term))
@@ -346,6 +360,16 @@ class JoinHandler:
             layout.num_fragments,
             layout.strategy,
         )
+
+    def _lengthen(self, settings: RunSettings) -> None:
+        """Rebuilds what depends on H and P. No learner has joined, so none of it holds anything.
+
+        This is no event, because the tape's header is written later and gives a replay the values.
+        """
+        engine, state = self._engine, self._engine.core.state
+        engine.deps.settings = state.settings = state.pace.settings = settings
+        state.length = RunLength(settings)
+        engine.health = HealthMonitor(engine.deps, engine.handle)
 
     async def _grant(self, learner_id: str, request: pb.JoinRequest, protocol: int) -> Incarnation:
         engine = self._engine

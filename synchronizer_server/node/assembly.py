@@ -33,6 +33,7 @@ from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.first_layout import RoomCheck
 from synchronizer_server.leader.joining import CapacityCheck, JoinHandler
 from synchronizer_server.leader.snapshot_uploads import SnapshotUploads
 from synchronizer_server.membership.base import Membership, MembershipState
@@ -43,7 +44,7 @@ from synchronizer_server.runner import Runner
 from synchronizer_server.shards.group import Shards
 from synchronizer_server.stats.totals import make_record, restored_from
 from synchronizer_server.store.base import RoundStore
-from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.run_layout import layout_from, settings_for
 from synchronizer_server.tape.recording import TapeOptions, TapeSession
 
 logger = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ class Resources:
         on_other_settings: called with the settings of a leader that this standby cannot follow.
             It may raise to end the server.
         check_capacity: raises DilocoError if a new run's model does not fit. It may block.
+        has_room: see `first_layout`; None unless the first join may replace the recipe's H and P.
         check_snapshots: raises DilocoError if a new run cannot use the folder of snapshots.
         opener: opens the gRPC channels to other synchronizers.
         rng: draws the term of a forced promotion.
@@ -106,6 +108,7 @@ class Resources:
     record_settings: Callable[[], None] = lambda: None
     on_other_settings: Callable[[RunSettings], None] | None = None
     check_capacity: CapacityCheck = lambda _layout, _settings: None
+    has_room: RoomCheck | None = None
     check_snapshots: Callable[[], Awaitable[None]] | None = None
     opener: ChannelOpener = open_channel
     rng: random.Random = field(default_factory=random.SystemRandom)
@@ -153,7 +156,7 @@ async def assemble(
     if loaded is not None:
         # Off the event loop, which must renew the lease while a large layout is built.
         layout = await runner.submit(lambda: layout_from(store.read_run(), settings))
-        settings = settings.resolved(layout.strategy)
+        settings = settings_for(await runner.submit(store.read_run), settings)
         loaded, restored = await _resume(loaded, settings, resources)
     claim = claim or _lone_claim(settings, store)
     deps = Dependencies(
@@ -220,7 +223,7 @@ def _join_handler(engine: Engine, resources: Resources, loaded: Loaded | None) -
         origin.branch_step = SnapshotName.parse(parent.snapshot).global_step
         origin.branch_tokens = inherited_tokens(description)
     checks = resources.check_capacity, resources.check_snapshots
-    return JoinHandler(engine, store, *checks, origin, parent=parent)
+    return JoinHandler(engine, store, *checks, origin, parent=parent, has_room=resources.has_room)
 
 
 def _last_restore(loaded: Loaded | None) -> WentBack | None:

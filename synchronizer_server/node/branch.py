@@ -12,6 +12,7 @@ import secrets
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
@@ -48,6 +49,7 @@ from synchronizer_server.store.envelope import (
 from synchronizer_server.store.files import make_directory, storage_errors, sync_path, write_blocks
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths, listing
+from synchronizer_server.store.run_layout import recipe_values
 
 Location = Path | Url
 
@@ -122,6 +124,11 @@ def tokens_at(folder: Location, name: SnapshotName) -> int:
     _, description = _run_of(folder)
     record = decode_record(b"".join(_blocks(folder / record_name(name.global_step)))).record
     return inherited_tokens(description) + sum(record.tokens_processed_by_learner.values())
+
+
+def recipe_at(folder: Location) -> dict[str, Any]:
+    """Returns the `recipe_values` of the snapshot in a folder."""
+    return recipe_values(_run_of(folder)[1])
 
 
 def _run_of(folder: Location) -> tuple[str, RunDescription]:

@@ -1,20 +1,28 @@
 """Chooses the value of each run setting that a synchronizer's operator leaves out.
 
-It is the leader's for a standby, or else the one in the store, or else the default.
+It is the leader's for a standby, or else the one in the store, or else that of the run's recipe.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.config.fields import FIRST_RELEASE, settings_of, toml_value
-from decoupled_diloco.config.loading import Loaded
 from decoupled_diloco.errors import DilocoError, UsageError
+from decoupled_diloco.recipe_choice import Load, describe_recipe, given_in, load_with_recipe
+from decoupled_diloco.recipes import (
+    CLASSIC,
+    DECIDING,
+    FAST,
+    LONG_INTERVAL,
+    RECIPES,
+    has_short_interval,
+)
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.store.stored_settings import (
     ALWAYS_KEPT,
@@ -28,11 +36,12 @@ logger = logging.getLogger(__name__)
 _DEFAULTS: Final = {x.name: x.default for x in settings_of(RunSettings)}
 _IN_EVERY_LISTING: Final = frozenset(
     x.name for x in settings_of(RunSettings) if x.since == FIRST_RELEASE
-) - {"strategy", "trainer_json"}
-"""`diloco prepare` of every release writes these, and omits the others at their defaults."""
+) - {"strategy", "trainer_json", *DECIDING}
+"""`diloco prepare` of every release writes these, and may omit the others unless they are given."""
 
-Load = Callable[[Mapping[str, Any]], Loaded[RunSettings]]
-"""Reads the flags, the variables and the file, with other defaults by name."""
+_KEPT_IN_LISTINGS: Final = frozenset(ALWAYS_KEPT) - {
+    "overlap", "outer_optimizer", "outer_learning_rate", "outer_momentum",
+}  # fmt: skip
 
 
 class SettingsAdopted(Exception):  # noqa: N818 - it is no error
@@ -52,6 +61,7 @@ class SettingsChoice:
         given: the names of those that the operator has decided.
         store: directory of the store.
         tape_dir: directory of the tape, where that is not within the store.
+        classic: the settings of a new store, should the run turn out to be a classic one.
         notes: log lines with their levels, on the settings that are kept and on every change.
     """
 
@@ -59,7 +69,13 @@ class SettingsChoice:
     given: frozenset[str]
     store: Path
     tape_dir: Path | None
+    classic: RunSettings | None
     notes: tuple[tuple[int, str], ...]
+
+    @property
+    def may_lengthen(self) -> bool:
+        """Whether the first join may replace H and P, because they are the recipe's."""
+        return has_short_interval(asdict(self.run)) and self.given.isdisjoint(LONG_INTERVAL)
 
     def log(self) -> None:
         """Logs the notes. Call it once the store has accepted the settings."""
@@ -75,8 +91,10 @@ class SettingsChoice:
         Raises:
             SettingsAdopted: with the new settings.
         """
-        if leader.unknown:
-            return
+        if leader.unknown:  # Its release has no recipes, and does not send all settings.
+            if self.classic is None:
+                return
+            leader = self.classic
         # Synchronizers agree on the strategy through the layout.
         theirs = asdict(leader) | {"strategy": self.run.strategy}
         changes = {name: x for name, x in theirs.items() if x != getattr(self.run, name)}
@@ -102,7 +120,8 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
     dropped = dict.fromkeys(reached_lengths(store, stored), "the run has reached that length")
     while True:
         try:
-            loaded = load({name: x for name, x in stored.items() if name not in dropped})
+            kept = {name: x for name, x in stored.items() if name not in dropped}
+            loaded = load_with_recipe(load, kept)
             break
         except UsageError as error:
             # A length in tokens replaces a stored one in steps, for example.
@@ -110,21 +129,38 @@ def choose_settings(load: Load, store: Path, tape_dir: Path | None = None) -> Se
             if not (yielding := named - {*ALWAYS_KEPT, *dropped}):
                 raise
             dropped |= dict.fromkeys(yielding, "it conflicts with a given setting")
-    given = frozenset(name for name, origin in loaded.origins.items() if origin != "default")
+    given = given_in(loaded)
+    classic = None if stored or "recipe" in given else load({"recipe": CLASSIC}).value
     if given >= _IN_EVERY_LISTING:
         # The chart and Compose list all settings, so a missing one was removed there.
-        loaded = load({name: x for name, x in stored.items() if name in ALWAYS_KEPT})
-        given = frozenset(_DEFAULTS)
-    notes = tuple(_notes(stored, loaded.value, given, dropped))
+        loaded = load_with_recipe(load, _kept_in_listing(stored, loaded.value.recipe, given))
+        # A new store learns the run's recipe from its leader, if there is one.
+        given |= _DEFAULTS.keys() - (() if stored else ("recipe", *DECIDING))
+    recipe = logging.INFO, describe_recipe(loaded, stored)
+    notes = recipe, *_notes(stored, loaded.value, given, dropped)
     return SettingsChoice(
-        run=loaded.value, given=given, store=store, tape_dir=tape_dir, notes=notes
+        run=loaded.value, given=given, store=store, tape_dir=tape_dir, classic=classic, notes=notes
     )
+
+
+def _kept_in_listing(
+    stored: Mapping[str, Any], recipe: str, given: frozenset[str]
+) -> dict[str, Any]:
+    """Returns the stored values that replace the defaults although all settings are listed."""
+    kept = {name: x for name, x in stored.items() if name in _KEPT_IN_LISTINGS}
+    count = stored.get("num_fragments")
+    is_of_recipe = count in (RECIPES[FAST]["num_fragments"], LONG_INTERVAL["num_fragments"])
+    follows = "num_fragments" not in given or stored.get("sync_interval") == count
+    if FAST in (recipe, stored.get("recipe")) and is_of_recipe and follows:
+        # P cannot follow the recipe any more, so H follows P and a global step keeps its length.
+        kept["sync_interval"] = count
+    return kept
 
 
 def _notes(
     stored: Mapping[str, Any], run: RunSettings, given: frozenset[str], dropped: Mapping[str, str]
 ) -> Iterator[tuple[int, str]]:
-    kept = []
+    kept, defaults = [], _DEFAULTS | RunSettings.defaults_of(run.recipe)
     for name, before in stored.items():
         now = getattr(run, name)
         if now != before and name in dropped and name not in given:
@@ -132,8 +168,8 @@ def _notes(
             yield logging.WARNING, f"{_change(name, before, now)}: {why}"
         elif now != before:
             yield logging.INFO, _change(name, before, now)
-        elif name not in given and now != _DEFAULTS[name]:
-            default = _shown(name, _DEFAULTS[name])
+        elif name not in given and now != defaults[name]:
+            default = _shown(name, defaults[name])
             kept.append(f"{name} = {_shown(name, now)} (default {default})")
     if kept:
         yield logging.INFO, f"kept from the store: {', '.join(kept)}. Give a default to unset it"

@@ -68,7 +68,7 @@ from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.positions import Positions
-from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.run_layout import layout_from, with_settled_interval
 from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
@@ -381,7 +381,8 @@ class Follower:
         if highest is not None and (claim.term, claim.run_id) == (highest.term, highest.run_id):
             _check_same_leader(claim, highest)
         support = LeaderSupport.of(run)
-        check_settings(run.settings_json, self._settings, leader)
+        settings = with_settled_interval(description_from(run.description_json), self._settings)
+        check_settings(run.settings_json, settings, leader)
         check_num_shards(len(run.shard_addresses), self._fragments.num_shards)
         self.claim, self.streaming, self.in_sync = claim, True, False
         logger.info(

@@ -17,7 +17,7 @@ from synchronizer_server.replication.staging import Transfer
 from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
 from synchronizer_server.store.base import RunDescription
-from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.run_layout import layout_from, with_settled_interval
 from synchronizer_server.tasks import first_of
 
 logger = logging.getLogger(__name__)
@@ -86,7 +86,8 @@ class ShardedStandbyFragments(StandbyFragments):
     def describe(self, description: RunDescription, sources: Sequence[str]) -> None:
         """See `StandbyFragments`."""
         layout = layout_from(description, self._settings)
-        self._group.describe(description, layout, self._settings, term=0)
+        settings = with_settled_interval(description, self._settings)
+        self._group.describe(description, layout, settings, term=0)
         self._sources = sources
 
     async def fetch(self, transfer: Transfer, on_progress: Callable[[int], None]) -> Transfer:

@@ -1,19 +1,53 @@
-"""Rebuilds a run's layout from its stored description."""
+"""Rebuilds a run's layout, and the settings that were settled with it, from its description."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import AUTO, Layout, Strategy, layout_in
+from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES, has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.store_format import described_tensors
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.remembering import remembering_last
 
+_RECIPE_KEY: Final = "recipe"
+_OF_RECIPE: Final = ("recipe", *RECIPES[FAST])
+
+
+def describe_recipe_values(settings: RunSettings) -> RunDescription:
+    """Returns the part of a description that tells a snapshot's recipe. A classic run has none."""
+    if settings.recipe == CLASSIC:
+        return {}
+    return {_RECIPE_KEY: {name: getattr(settings, name) for name in _OF_RECIPE}}
+
+
+def recipe_values(description: RunDescription | None) -> dict[str, Any]:
+    """Returns the recipe with which a run began, and for a fast one the values that it had."""
+    found = (description or {}).get(_RECIPE_KEY)
+    if not isinstance(found, dict):
+        return {"recipe": CLASSIC}
+    return {name: found[name] for name in _OF_RECIPE if name in found}
+
+
+def is_lengthened(description: RunDescription | None, values: Mapping[str, Any]) -> bool:
+    """Whether the first join has replaced the H and P of these settings by `LONG_INTERVAL`."""
+    began = recipe_values(description)
+    return LONG_INTERVAL.items() <= began.items() and has_short_interval(values)
+
+
+def with_settled_interval(description: RunDescription | None, settings: RunSettings) -> RunSettings:
+    """Returns the run's H and P to a process that started before the first join."""
+    is_changed = is_lengthened(description, asdict(settings))
+    return settings.with_long_interval() if is_changed else settings
+
 
 def settings_for(description: RunDescription | None, settings: RunSettings) -> RunSettings:
-    """Returns the settings with the described layout's strategy in place of ``auto``."""
+    """Like `with_settled_interval`, and puts the layout's strategy in place of ``auto``."""
+    settings = with_settled_interval(description, settings)
     kept: Any = (description or {}).get("layout")
     return settings.resolved(kept["strategy"]) if kept else settings.resolved()
 
@@ -27,6 +61,7 @@ def layout_from(description: RunDescription | None, settings: RunSettings) -> La
         DilocoError: STORE_CORRUPT; UsageError CONFIG_CONFLICT where the settings changed.
     """
     kept: Any = (description or {}).get("layout")
+    settings = with_settled_interval(description, settings)
     strategy = settings.strategy
     if strategy == AUTO and isinstance(kept, dict) and kept.get("strategy") in tuple(Strategy):
         strategy = kept["strategy"]

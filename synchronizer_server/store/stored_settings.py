@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +18,7 @@ from typing import Any, Final
 from decoupled_diloco.config.fields import newer_defaults, settings_of
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
+from decoupled_diloco.recipes import LONG_INTERVAL, has_short_interval
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of
 from synchronizer_server.core.records import RoundRecord
@@ -25,7 +27,7 @@ from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import Originals, read_if_exists, sync_path, write_atomic
 from synchronizer_server.store.paths import StorePaths
 from synchronizer_server.store.run_file import read_run
-from synchronizer_server.store.run_layout import layout_from
+from synchronizer_server.store.run_layout import is_lengthened, layout_from, recipe_values
 from synchronizer_server.tape.reader import Tape
 
 STORED: Final = tuple(x.name for x in settings_of(RunSettings))
@@ -34,9 +36,9 @@ STORED: Final = tuple(x.name for x in settings_of(RunSettings))
 ALWAYS_KEPT: Final = (
     "num_learners", "data_mode", "data_length", "strategy", "num_fragments", "overlap",
     "outer_optimizer", "outer_learning_rate", "outer_momentum", "outer_tile", "trainer_json",
-    "weighting",
+    "weighting", "recipe",
 )  # fmt: skip
-"""Those that the state depends on. Up to release 0.5.0, the file holds and yields only these."""
+"""Those that the state depends on. Up to release 0.5.0, the file yields only these."""
 
 _FILE: Final = "settings.json"
 
@@ -58,7 +60,7 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
 
     Only reads, and needs no lock. The result is empty until the run has its first record. A store
     from an earlier release has no settings file. Its settings are read from the tape, or else
-    partly inferred from the newest record and the layout.
+    partly inferred from the newest record and the description, as are those of a restored snapshot.
 
     Args:
         store: directory of the store; it may be missing.
@@ -71,10 +73,14 @@ def stored_settings(store: Path, tape_dir: Path | None = None) -> dict[str, Any]
     if not _has_records(paths):
         return {}
     data = read_if_exists(store / _FILE)
-    if data is not None:
-        return _decode(data, store / _FILE)
-    record = newest_record(paths)
-    return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
+    if data is None:
+        record = newest_record(paths)
+        return {} if record is None else _infer(paths, record, tape_dir or store / "tape")
+    values = _decode(data, store / _FILE)
+    # The file of the first start is older than the layout.
+    if has_short_interval(values) and is_lengthened(read_run(paths, values["run_id"]), values):
+        values |= LONG_INTERVAL
+    return values
 
 
 def reached_lengths(store: Path, stored: Mapping[str, Any]) -> list[str]:
@@ -125,6 +131,12 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
             f"run {settings.run_id!r} has {'; '.join(conflicts)}. With a different value, samples "
             "would be repeated and skipped: leave the setting out, or begin a new run in an "
             "empty store",
+        )
+    if is_lengthened(description, asdict(settings)):
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"run {settings.run_id!r} has num_fragments = {LONG_INTERVAL['num_fragments']}, not "
+            f"{settings.num_fragments}: the layout of a run cannot change; leave the setting out",
         )
     layout_from(description, settings)
 
@@ -207,7 +219,8 @@ def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, 
         values |= {"data_mode": "leases", "data_length": record.data.length}
     elif record.global_step:  # rounds were merged, and no data was ever leased
         values.setdefault("data_mode", "shards")
-    return _layout_settings(read_run(paths, record.run_id), len(record.versions)) | values
+    description = read_run(paths, record.run_id)
+    return _layout_settings(description, len(record.versions)) | recipe_values(description) | values
 
 
 def _layout_settings(description: RunDescription | None, num_found: int) -> dict[str, Any]:

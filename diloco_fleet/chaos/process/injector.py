@@ -33,7 +33,7 @@ from diloco_fleet.chaos.targets import is_relay
 from diloco_fleet.chaos.watch import Watch, with_answers
 from diloco_fleet.local.plan import check_machine
 from diloco_fleet.local.process import Restart
-from diloco_fleet.local.settings import Resolved, resolve
+from diloco_fleet.local.settings import Resolved, begun_in, resolve_resumed
 from diloco_fleet.local.standby import REDIS, find_redis_server
 from diloco_fleet.local.supervisor import Phase
 from diloco_fleet.local.user_command import describe_command
@@ -108,7 +108,8 @@ class _Processes(Injector):
 
     def sync_interval(self) -> int:
         """See `Injector.sync_interval`."""
-        return self._resolved.run.value.sync_interval
+        expected = self._resolved.run.value.sync_interval
+        return int(begun_in(self._fleet.files).get("sync_interval", expected))
 
 
 class ProcessInjector(_Processes):
@@ -309,7 +310,7 @@ class AttachedInjector(_Processes):
     def __init__(self, files: RunFiles) -> None:
         super().__init__()
         self._fleet = RunningFleet(files)
-        self._resolved = resolve({}, {}, files.config, default_run_id=files.root.name)
+        self._resolved = resolve_resumed({}, {}, None, files.config)
 
     def refusal(self, fault: Fault) -> str:
         """See `Injector.refusal`."""

@@ -1,10 +1,11 @@
-"""IsoLoCo is the default of the shipped trainer's new runs, and changes no other run."""
+"""IsoLoCo is the default of the shipped trainer's new classic runs, and changes no other run."""
 
 import pytest
 
 from diloco_fleet.local.settings import resolve, resolve_resumed
 
 ISOLOCO, NESTEROV = ("isoloco", 0.7), ("nesterov", 0.4)
+CLASSIC = {"recipe": "classic"}
 
 
 def outer_of(resolved):
@@ -25,7 +26,7 @@ def outer_of(resolved):
     ],
 )
 def test_new_run_takes_isoloco_only_to_pre_train_on_text_with_adamw(flags, expected):
-    resolved = resolve(flags, {}, None, default_run_id="a", prefers_isoloco=True)
+    resolved = resolve(flags | CLASSIC, {}, None, default_run_id="a", prefers_isoloco=True)
     assert outer_of(resolved) == expected
     assert any("isoloco" in line for line in resolved.describe()) == (expected == ISOLOCO)
 
@@ -34,6 +35,6 @@ def test_new_run_takes_isoloco_only_to_pre_train_on_text_with_adamw(flags, expec
 def test_resumed_run_keeps_its_optimizer_also_with_the_users_file(tmp_path, expected):
     own, stored = tmp_path / "own.toml", tmp_path / "config.toml"
     own.write_text("[run]\nquorum = 2\n")
-    first = resolve({}, {}, own, default_run_id="a", prefers_isoloco=expected == ISOLOCO)
+    first = resolve(CLASSIC, {}, own, default_run_id="a", prefers_isoloco=expected == ISOLOCO)
     stored.write_text(first.to_toml())
     assert [outer_of(resolve_resumed({}, {}, x, stored)) for x in (None, own)] == [expected] * 2

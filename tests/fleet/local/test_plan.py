@@ -45,6 +45,7 @@ def test_every_process_understands_what_it_is_started_with(tmp_path: Path) -> No
         num_learners=3,
         quorum=2,
         grace=False,
+        sync_interval=12,
         pace=0.25,
         slow_learner=("2:0.5",),
         evaluate_every=7,

@@ -132,7 +132,7 @@ def test_default_settings_are_those_that_a_released_standby_reads(
     paths = RunFiles(tmp_path / "run").synchronizer_config, released
     ours, theirs = (tomllib.loads(x.read_text())["run"] for x in paths)
     assert ours.keys() <= theirs.keys()
-    assert ours["outer_optimizer"] == theirs["outer_optimizer"]
+    assert RunSettings(**ours).outer_optimizer == theirs["outer_optimizer"]
 
 
 def test_a_configuration_keeps_the_stored_settings_that_it_omits(

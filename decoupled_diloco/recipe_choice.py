@@ -1,0 +1,58 @@
+"""Chooses the recipe when the settings of a run are loaded, and describes that choice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from decoupled_diloco.config.loading import Loaded
+from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL
+from decoupled_diloco.settings import RunSettings
+
+Load = Callable[[Mapping[str, Any]], Loaded[RunSettings]]
+"""Reads the flags, the variables and the file, with other defaults by name."""
+
+
+def load_with_recipe(load: Load, stored: Mapping[str, Any]) -> Loaded[RunSettings]:
+    """Loads the settings. One that is not given has its stored value, or else the recipe's.
+
+    Args:
+        load: reads the settings that are given.
+        stored: the values of an existing run, including its recipe; empty for a new run.
+
+    Raises:
+        UsageError: as ``load``.
+    """
+    first = load(stored)
+    decided = given_in(first) | stored.keys()
+    recipe = CLASSIC if decided.intersection(DECIDING) else FAST
+    if "recipe" in decided:
+        recipe = first.value.recipe
+    optimizer = first.value.outer_optimizer if "outer_optimizer" in decided else None
+    return load({**RunSettings.defaults_of(recipe, optimizer), **stored})
+
+
+def given_in(loaded: Loaded[RunSettings]) -> frozenset[str]:
+    """Returns the names of the settings that a flag, a variable or a file gives."""
+    return frozenset(name for name, origin in loaded.origins.items() if origin != "default")
+
+
+def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
+    """Returns one line with the recipe, its reason, and the values that the run has for it."""
+    run, given = loaded.value, given_in(loaded)
+    if stored.get("recipe") == run.recipe:
+        why = "as stored"
+    elif "recipe" in given:
+        why = "as given"
+    elif run.recipe == FAST:
+        why = "the default; --recipe classic gives that of release 0.5.0"
+    else:
+        name = next(x for x in DECIDING if x in given)
+        why = f"because {name} is given; add --recipe fast to take its other values"
+    is_open = run.recipe == FAST and not (given | stored.keys()) & LONG_INTERVAL.keys()
+    unless = " (both 24 if the model or the hub needs it)" if is_open else ""
+    return (
+        f"recipe {run.recipe} ({why}): {run.outer_optimizer} at rate {run.outer_learning_rate:g} "
+        f"and momentum {run.outer_momentum:g}, {run.codec_up} up and {run.codec_down} down, "
+        f"H = {run.sync_interval}, P = {run.num_fragments}{unless}"
+    )

@@ -1,0 +1,55 @@
+"""Builds the layout of a new run, and settles the H and P that its recipe leaves open."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+from decoupled_diloco.layout import Layout, TensorSpec, layout_in
+from decoupled_diloco.settings import RunSettings
+
+logger = logging.getLogger(__name__)
+
+RoomCheck = Callable[[Layout, RunSettings], bool]
+"""Says whether the hub has the memory for a layout. It may block."""
+
+
+def first_layout(
+    settings: RunSettings,
+    tensors: Sequence[TensorSpec],
+    fingerprint: str,
+    has_room: RoomCheck | None,
+) -> tuple[Layout, RunSettings]:
+    """Returns the layout and the settings that go with it. Raises as `layout_in`.
+
+    H and P only change together, because scripts convert a run's length by their ratio, from
+    settings that they may have fetched before the first join.
+
+    Args:
+        settings: settings of the run.
+        tensors: the model of the first learner.
+        fingerprint: that of the layout which this learner holds, if any.
+        has_room: None if H and P are settled already.
+    """
+    layout = layout_in(settings, tensors, fingerprint)
+    if has_room is None:
+        return layout, settings
+    longer = settings.with_long_interval()
+    finer = layout_in(longer, tensors, fingerprint)
+    level = logging.INFO
+    if fingerprint == finer.fingerprint != layout.fingerprint:
+        why = "the first learner holds that layout"
+    elif settings.total_global_steps and (
+        settings.sync_interval * finer.num_fragments != longer.sync_interval * layout.num_fragments
+    ):
+        why = (
+            f"the model gives only {finer.num_fragments} fragments, so a lower H would shorten "
+            "total_global_steps; give the length as total_tokens to keep the lower H"
+        )
+    elif not has_room(layout, settings):
+        why, level = "the hub has too little memory for the larger fragments", logging.WARNING
+    else:
+        return layout, settings
+    text = "the run takes H = P = %d instead of %d, because %s"
+    logger.log(level, text, longer.sync_interval, settings.sync_interval, why)
+    return finer, longer

@@ -1,0 +1,187 @@
+"""A new run gets the recipe fast, and every other run keeps what it has."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.harness.polling import until
+from decoupled_diloco import machine
+from decoupled_diloco.config.loading import load_settings
+from decoupled_diloco.errors import UsageError
+from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.protocol import ours
+from decoupled_diloco.recipes import DECIDING
+from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to_proto
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.commands.prepare import _synchronizer_toml
+from diloco_fleet.local.plan import run_flags
+from diloco_fleet.local.restore import begun_at
+from diloco_fleet.local.settings import resolve, resolve_resumed
+from synchronizer_server.leader.first_layout import first_layout
+from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
+from synchronizer_server.replication import messages
+from synchronizer_server.store.paths import StorePaths
+from synchronizer_server.store.run_file import read_run
+from synchronizer_server.store.run_layout import layout_from, with_settled_interval
+from synchronizer_server.store.stored_settings import check_settings
+from synchronizer_server.tape.reader import Tape
+from tests.support.synchronizer.replication_kit import claim_of
+from tests.support.synchronizer.shard_kit import Replica
+
+RELEASES = sorted((Path(__file__).parents[2] / "compatibility").glob("*/finished"))
+FAST, CLASSIC = RunSettings.from_recipe("fast"), RunSettings()
+
+
+def choose(store, file=None, **flags):
+    def load(defaults):
+        return load_settings(
+            RunSettings, flags=flags, environ={}, file=file, section="run", defaults=defaults
+        )
+
+    return choose_settings(load, store)
+
+
+def listing(folder, **values):
+    """Returns the file that the chart and Compose give to a synchronizer."""
+    file = folder / "synchronizer.toml"
+    resolved = resolve({"total_global_steps": 0, **values}, {}, None, default_run_id="run")
+    file.write_text(_synchronizer_toml(resolved))
+    return file
+
+
+def of_recipe(run):
+    return {name: getattr(run, name) for name in ("recipe", *DECIDING)}
+
+
+@pytest.mark.parametrize(
+    ("given", "expected", "reason"),
+    [
+        ({}, FAST, "recipe fast (the default"),
+        ({"quorum": 2}, dataclasses.replace(FAST, quorum=2), "recipe fast (the default"),
+        ({"recipe": "classic"}, CLASSIC, "recipe classic (as given)"),
+        ({"codec_up": "bf16"}, CLASSIC, "recipe classic (because codec_up is given"),
+        ({"overlap": 12}, RunSettings(overlap=12), "recipe classic (because overlap is given"),
+        (
+            {"recipe": "fast", "codec_up": "int8"},
+            dataclasses.replace(FAST, codec_up="int8"),
+            "recipe fast (as given)",
+        ),
+        (
+            {"recipe": "fast", "outer_optimizer": "isoloco"},
+            RunSettings.from_recipe(outer_optimizer="isoloco", outer_learning_rate=0.7),
+            "recipe fast (as given): isoloco at rate 0.7",
+        ),
+    ],
+)
+def test_every_way_to_begin_a_run_gives_the_same_recipe(given, expected, reason, tmp_path):
+    launched = resolve(given, {}, None, default_run_id="run")
+    assert of_recipe(launched.run.value) == of_recipe(expected)
+    assert launched.describe()[0].startswith(reason)
+    for choice in (choose(tmp_path, **given), choose(tmp_path, listing(tmp_path, **given))):
+        assert choice.run == expected
+        assert choice.notes[0][1].startswith(reason)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda x: x.parent.name)
+def test_a_released_run_and_its_snapshots_stay_classic(release, tmp_path):
+    store = shutil.copytree(release / "store", tmp_path / "store")
+    for is_restored in (False, True):
+        if is_restored:
+            (store / "settings.json").unlink(missing_ok=True)
+            shutil.rmtree(store / "tape", ignore_errors=True)
+        for file in (None, listing(tmp_path)):
+            run = choose(store, file).run
+            assert (run.recipe, run.codec_down, run.sync_interval) == ("classic", "bf16", 24)
+    begun = begun_at(release / "snapshots", "latest")
+    branch = resolve({}, {}, None, default_run_id="a", prefers_isoloco=True, begun=begun).run.value
+    assert (branch.recipe, branch.outer_optimizer) == ("classic", "isoloco")
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+@pytest.mark.parametrize("sends_all", [False, True], ids=["0.4.0", "0.5.0"])
+def test_a_new_standby_takes_the_recipe_of_a_classic_leader(is_listed, sends_all, tmp_path):
+    message = settings_to_proto(CLASSIC)
+    message.others_json = message.others_json.replace('"recipe": "classic", ', "") * sends_all
+    standby = choose(tmp_path, listing(tmp_path) if is_listed else None)
+    with pytest.raises(SettingsAdopted) as caught:
+        standby.adopt(settings_from_proto(message))
+    assert caught.value.run == CLASSIC
+    adopted = dataclasses.replace(standby, run=caught.value.run)
+    assert adopted.adopt(settings_from_proto(message)) is None
+    assert not adopted.may_lengthen
+
+
+@pytest.mark.parametrize("num_tensors", [3, 12, 13, 18, 23, 24, 40])
+def test_a_global_step_is_as_many_inner_steps_under_both_recipes(num_tensors):
+    tensors = [TensorSpec(name=f"w{i}", shape=(4, 4), dtype="float32") for i in range(num_tensors)]
+    run = dataclasses.replace(FAST, total_global_steps=100)
+    layout, settled = first_layout(run, tensors, "", lambda *_: True)
+    assert settled.sync_interval / layout.num_fragments == 24 / min(num_tensors, 24)
+    assert settled.sync_interval == settled.num_fragments == (12 if num_tensors >= 24 else 24)
+    assert first_layout(FAST, tensors, "", lambda *_: True)[1] == FAST
+
+
+@contextlib.asynccontextmanager
+async def served(store, **flags):
+    choice = choose(store, **flags)
+    replica = Replica(store, 0, choice.run)
+    replica.start_synchronizer()
+    replica.server.choice = choice
+    try:
+        await replica.serves()
+        yield replica
+    finally:
+        await replica.stop_synchronizer()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("why", ["shorten total_global_steps", "too little memory", ""])
+async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    store, interval = tmp_path / "store", 24 if why else 12
+    flags = {"num_learners": 1, "total_global_steps": 99 * ("steps" in why)}
+    if "memory" in why:
+        monkeypatch.setattr(machine, "memory_limit", lambda: 10**8)
+    launched = resolve(flags, {}, None, default_run_id="run")
+    assert "--sync-interval" not in run_flags(launched.run.value, launched.left_open)
+    (tmp_path / "config.toml").write_text(launched.to_toml())
+    model = nn.ParameterList(torch.ones(4, 4) for _ in range(18))
+    async with served(store, **flags) as replica:
+        before, learner = replica.run, replica.learner(model, "a")
+        await asyncio.to_thread(learner.__enter__)
+        await until(lambda: replica.engine.core.state.seeded)
+        run = learner.settings
+        await asyncio.to_thread(learner.__exit__, None, None, None)
+    assert (run.recipe, run.sync_interval, run.num_fragments) == ("fast", interval, interval)
+    assert why in caplog.text
+    assert Tape(store / "tape").settings == run
+
+    # A standby that started before the join agrees with one that starts afterwards.
+    description, restarted = read_run(StorePaths(store, 0), "run"), choose(store).run
+    assert layout_from(description, before).num_fragments == min(18, interval)
+    sent = messages.run_message(claim_of(1), description, before, proof=b"").run.settings_json
+    for standby in (before, restarted):
+        messages.check_settings(sent, with_settled_interval(description, standby), ours())
+
+    assert of_recipe(restarted) == of_recipe(choose(store, listing(tmp_path)).run) == of_recipe(run)
+    resumed = resolve_resumed({}, {}, None, tmp_path / "config.toml").run.value
+    assert of_recipe(resumed) == of_recipe(run)
+    for change in ({"codec_up": "int8"}, {"sync_interval": 12}):
+        for choice in (choose(store, **change), choose(store, listing(tmp_path, **change))):
+            assert of_recipe(choice.run) == of_recipe(run) | change
+    if why:
+        with pytest.raises(UsageError, match="has num_fragments = 24, not 12"):
+            check_settings(store, before)
+
+    # A restored snapshot has only the description.
+    (store / "settings.json").unlink()
+    shutil.rmtree(store / "tape")
+    assert of_recipe(choose(store).run) == of_recipe(run)
