@@ -162,7 +162,7 @@ class Components:
             return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self.search is not None, "a learner of a fleet"
         self.buffers.copy_initial()
-        names = export_names_of(self._parameters)
+        names = export_names_of(self._parameters, self._options.tokenizer)
         return Worker(
             exchange=self.exchange,
             carrier=self._carrier,

@@ -838,12 +838,15 @@ class TrainingSignals(_message.Message):
     OPENING_FIELD_NUMBER: _builtins.int
     FIRST_OPENING_FIELD_NUMBER: _builtins.int
     EPOCHS_FIELD_NUMBER: _builtins.int
+    STEPS_LEFT_FIELD_NUMBER: _builtins.int
     learning_rate: _builtins.float
     """The highest learning rate of the step; absent if it is unknown."""
     epochs: _builtins.float
     """Passes over the learner's data shard, with a fraction. It is 0 during the first pass over data
     of unknown length, and absent if the learner does not see the data.
     """
+    steps_left: _builtins.int
+    """Inner steps until the limit of the learner's trainer; absent if it has stated none."""
     @_builtins.property
     def opening(self) -> Global___BatchOpening:
         """The first batches of this process; absent until they are known."""
@@ -859,19 +862,24 @@ class TrainingSignals(_message.Message):
         opening: Global___BatchOpening | None = ...,
         first_opening: Global___BatchOpening | None = ...,
         epochs: _builtins.float | None = ...,
+        steps_left: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "_steps_left", b"_steps_left", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening", "steps_left", b"steps_left"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_epochs", b"_epochs", "_learning_rate", b"_learning_rate", "_steps_left", b"_steps_left", "epochs", b"epochs", "first_opening", b"first_opening", "learning_rate", b"learning_rate", "opening", b"opening", "steps_left", b"steps_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__epochs: _TypeAlias = _typing.Literal["epochs"]  # noqa: Y015
     _WhichOneofArgType__epochs: _TypeAlias = _typing.Literal["_epochs", b"_epochs"]  # noqa: Y015
     _WhichOneofReturnType__learning_rate: _TypeAlias = _typing.Literal["learning_rate"]  # noqa: Y015
     _WhichOneofArgType__learning_rate: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate"]  # noqa: Y015
+    _WhichOneofReturnType__steps_left: _TypeAlias = _typing.Literal["steps_left"]  # noqa: Y015
+    _WhichOneofArgType__steps_left: _TypeAlias = _typing.Literal["_steps_left", b"_steps_left"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__epochs) -> _WhichOneofReturnType__epochs | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__learning_rate) -> _WhichOneofReturnType__learning_rate | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__steps_left) -> _WhichOneofReturnType__steps_left | None: ...
 
 Global___TrainingSignals: _TypeAlias = TrainingSignals  # noqa: Y015
 
@@ -2511,6 +2519,11 @@ class LeaveResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CLOCK_FIELD_NUMBER: _builtins.int
+    NUM_UNFINISHED_FIELD_NUMBER: _builtins.int
+    num_unfinished: _builtins.int
+    """The learners that may still train: those that have yet to join, and those that have neither
+    ended their script nor been drained. Absent before release 0.6.0.
+    """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
@@ -2519,11 +2532,14 @@ class LeaveResponse(_message.Message):
         self,
         *,
         clock: _types_pb2.Clock | None = ...,
+        num_unfinished: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_num_unfinished", b"_num_unfinished", "clock", b"clock", "num_unfinished", b"num_unfinished"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_unfinished", b"_num_unfinished", "clock", b"clock", "num_unfinished", b"num_unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__num_unfinished: _TypeAlias = _typing.Literal["num_unfinished"]  # noqa: Y015
+    _WhichOneofArgType__num_unfinished: _TypeAlias = _typing.Literal["_num_unfinished", b"_num_unfinished"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__num_unfinished) -> _WhichOneofReturnType__num_unfinished | None: ...
 
 Global___LeaveResponse: _TypeAlias = LeaveResponse  # noqa: Y015

@@ -25,6 +25,7 @@ class Signals(NamedTuple):
         first_opening: that of the learner's first process, if a checkpoint had it.
         loaders: None if the script has given ``batches`` no loader.
         epochs: passes over the data shard; 0 in the first one if its length is unknown.
+        steps_left: until the trainer's limit, if it has one.
     """
 
     learning_rate: float | None = None
@@ -32,6 +33,7 @@ class Signals(NamedTuple):
     first_opening: Opening | None = None
     loaders: LoaderNotes | None = None
     epochs: float | None = None
+    steps_left: int | None = None
 
 
 @frequent

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.telemetry.logs import StartUp
+from decoupled_diloco.v1.synchronizer_pb2 import LeaveResponse
 from decoupled_diloco.values.endings import RunProgress
 from decoupled_diloco.values.versions import Version
 from learner_client.checkpoint.snapshots import SnapshotDirectory, SnapshotExchange
@@ -91,6 +92,10 @@ class Exchange:
         self.is_divided = is_divided
         self.is_caught_up = False
         self.is_waiting_for_data = False
+        self.pushed_global_step = 0
+        """The round of the newest push that has begun."""
+        self.farewell: LeaveResponse | None = None
+        """The leader's response to the leave, if one has arrived."""
         self.non_finite_step = -1
         """The local step of the newest copy that the synchronizer refused as not finite."""
         self._is_void = False
@@ -319,6 +324,7 @@ class Exchange:
             capture = self._captures[pull.fragment]
             assert capture.stamp is answer.stamp, "the newest copy is the one that is stamped"
             capture.num_readers += 1
+            self.pushed_global_step = pull.global_step
             return PushWork(answer=answer, capture=capture, base=self._bases[pull.fragment])
 
     def release(self, capture: Capture) -> None:

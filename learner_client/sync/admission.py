@@ -138,6 +138,8 @@ class Admission:
             for x in link.identity.frozen
             if x.name not in names
         )
+        # Only a new run reads the description, which may have megabytes of a tokenizer.
+        has_merged = before is not None and any(x.global_step for x in held.values())
         claims = link.exchange.data.claims
         snapshot, previous = "", None if before is None else before.incarnation
         saved = self._saved
@@ -154,7 +156,7 @@ class Admission:
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
-            export_names_json=link.identity.export_names,
+            export_names_json="" if has_merged else link.identity.export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),

@@ -88,5 +88,9 @@ def _signals_message(signals: Signals) -> synchronizer_pb2.TrainingSignals:
         for x in (signals.opening, signals.first_opening)
     )
     return synchronizer_pb2.TrainingSignals(
-        learning_rate=signals.learning_rate, opening=own, first_opening=first, epochs=signals.epochs
+        learning_rate=signals.learning_rate,
+        opening=own,
+        first_opening=first,
+        epochs=signals.epochs,
+        steps_left=signals.steps_left,
     )
