@@ -1,4 +1,4 @@
-"""The time to a fixed held-out loss on two sites, beside torchft, DDP and one site alone.
+"""The time to a held-out loss on two sites, beside torchft, elastic DDP and one site alone.
 
 It continues from the runs in results/training.jsonl. Delete that file to tune and measure anew.
 """
@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -24,54 +25,71 @@ from benchmarks.paper.training import ONE_LAYER
 from benchmarks.peers.environments import environments_option
 from benchmarks.peers.fleet import is_possible
 from benchmarks.quality.corpora import write_pinned_corpora
-from benchmarks.training.ledger import Ledger
-from benchmarks.training.plan import ALONE, EQUAL, LIMIT_STEPS, SITUATIONS, SYSTEMS, Row, is_counted
+from benchmarks.training import counted, plan
+from benchmarks.training.ledger import Ledger, is_disturbed
+from benchmarks.training.model import held_out_loss
+from benchmarks.training.plan import SITUATIONS, SYSTEMS, Row
+from benchmarks.training.ratio import enclose
 from benchmarks.training.report import Report
 from benchmarks.training.testbed import Testbed
-from benchmarks.training.tuning import length_of, tune
+from benchmarks.training.tuning import tune
 from learner_client.train.corpus import open_corpus
 
 _DATA: Final = ROOT / "artifacts/training" / ONE_LAYER
-_EVALUATION_PERIOD: Final = 100
+_ATTEMPTS: Final = 3
+_ORDER: Final = sorted(SYSTEMS, key=plan.OURS.__contains__)
+"""Our budgets depend on the rivals' losses."""
 
 
 class _Runner:
-    """Adds runs to the ledger, and ends the program instead once its time is up."""
+    """Adds the runs that the ledger lacks, and ends the program instead once its time is up."""
 
     def __init__(self, ledger: Ledger, start: Callable[[], Testbed], minutes: float) -> None:
         self._ledger, self._testbed = ledger, functools.cache(start)
         self._deadline, self._provenance = time.monotonic() + 60 * minutes, provenance()
 
-    def run(self, row: Row, period: int, limit: int, target: float = 0.0) -> None:
-        if time.monotonic() >= self._deadline:
-            raise click.ClickException("--minutes have passed; repeat the command to continue")
-        result = self._testbed().run(row, period=period, limit=limit, target=target)
-        self._ledger.add(row, result | {"provenance": self._provenance})
-        print(time.strftime("%X"), row, result | {"curve": result["curve"][-1]}, file=sys.stderr)
+    def loss_of(self, row: Row) -> float:
+        for attempt in itertools.count():
+            if lines := [x for x in self._ledger.find(row) if not is_disturbed(x)]:
+                return float(lines[-1]["loss"])
+            if attempt == _ATTEMPTS:
+                break
+            self._run(row)
+        raise click.ClickException("the machine cannot keep the pace; idle it, or raise --slower")
 
-    def trial_loss(self, row: Row) -> float:
-        if not self._ledger.find(row):
-            self.run(row, length_of(row.system), length_of(row.system))
-        return float(self._ledger.find(row)[-1]["curve"][-1][1])
+    def measure(self, row: Row) -> None:
+        """Runs a rival's budget, or as many of ours as it takes to meet the best alternative."""
+        self.loss_of(row)
+        targets = Report(self._ledger.lines()).best_of(plan.ALTERNATIVES, row.situation)
+        if row.system in plan.OURS and (target := targets.get(row.seed)):
+            enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
+
+    def _run(self, row: Row) -> None:
+        if time.monotonic() + row.budget * row.step_s >= self._deadline:
+            raise click.ClickException("--minutes have passed; repeat the command to continue")
+        if row.step_s:
+            result = self._testbed().run(row)
+        else:
+            result = {"loss": held_out_loss(row, _DATA, counted.train(row, _DATA))}
+        self._ledger.add(row, result | {"provenance": self._provenance})
+        print(time.strftime("%X"), row, result, file=sys.stderr)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--system", type=click.Choice(list(SYSTEMS)), multiple=True, default=list(SYSTEMS))
+@click.option("--system", type=click.Choice(_ORDER), multiple=True, default=_ORDER)
 @click.option(
     "--situation", type=click.Choice(list(SITUATIONS)), multiple=True, default=list(SITUATIONS)
 )
 @click.option("--seed", type=click.IntRange(1), multiple=True, default=(1, 2, 3), help="0 tunes.")
-@click.option("--step-s", type=click.FloatRange(0.01), default=0.03, help="Seconds of a step.")
-@click.option("--again", is_flag=True, help="Repeat the chosen rows. The newest run counts.")
-@click.option("--minutes", type=click.FloatRange(0), default=math.inf, help="Begin no run later.")
+@click.option("--slower", type=click.FloatRange(1), default=1.0, help="Factor on a step's time.")
+@click.option("--minutes", type=click.FloatRange(0), default=math.inf, help="End runs by then.")
 @environments_option
 def main(
     *,
     system: Sequence[str],
     situation: Sequence[str],
     seed: Sequence[int],
-    step_s: float,
-    again: bool,
+    slower: float,
     minutes: float,
     environments: Path,
 ) -> None:
@@ -82,15 +100,17 @@ def main(
         write_pinned_corpora(_DATA.parent, ())
     ledger = Ledger(FOLDERS["bench"] / "training.jsonl", open_corpus(_DATA).info.hash)
     with ExitStack() as stack:
+        stack.callback(lambda: Report(ledger.lines()).publish())  # Also if time runs out.
         runner = _Runner(ledger, lambda: Testbed(stack, _DATA, environments / "torchft"), minutes)
-        tuned = {name: tune(name, runner.trial_loss) for name in (ALONE, *system)}
-        target = runner.trial_loss(Row(ALONE, tuned[ALONE]))
-        stack.callback(lambda: Report(ledger.lines(), target).publish())  # Also if time runs out.
-        for number, name in itertools.product(seed, system):
-            for case in (EQUAL,) if name == ALONE else situation:
-                row = Row(name, tuned[name], case, number, 0 if is_counted(name, case) else step_s)
-                if again or not ledger.find(row):
-                    runner.run(row, _EVALUATION_PERIOD, LIMIT_STEPS, target)
+        for number, case, name in itertools.product(seed, situation, system):
+            if name != plan.CLASSIC or case == plan.EQUAL:
+                runner.measure(_row(name, plan.stand_in(name, case), number, slower, runner))
+
+
+def _row(system: str, situation: str, seed: int, slower: float, runner: _Runner) -> Row:
+    step_s = 0.0 if plan.is_counted(system, situation) else slower * plan.STEP_S[situation]
+    values = tune(system, situation, runner.loss_of)
+    return Row(system, values, situation, seed, plan.BUDGETS[situation], step_s)
 
 
 if __name__ == "__main__":

@@ -3,64 +3,108 @@
 from __future__ import annotations
 
 import math
-from itertools import takewhile
 
 import click
 import pytest
 import torch
 
-from benchmarks.training import plan
-from benchmarks.training.curve import averages, time_to
+from benchmarks.training import faults, plan
+from benchmarks.training.hubs import STANDBY, synchronizer_flags
 from benchmarks.training.ledger import Ledger
+from benchmarks.training.outer import flattened
 from benchmarks.training.plan import Row
+from benchmarks.training.ratio import enclose, ratio_at
 from benchmarks.training.report import Report
-from benchmarks.training.testbed import synchronizer_flags
+from benchmarks.training.testbed import step_figures
 from benchmarks.training.tuning import tune
+from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
 from synchronizer_server.cli import cli
 
 
-@pytest.mark.parametrize(("target", "time"), [(2.5, 150), (2.0, 200), (0.5, math.inf)])
-def test_the_time_is_that_of_the_first_crossing(target, time):
-    assert time_to(target, [(100, 3.0), (200, 2.0), (300, 2.6), (400, 1.0)]) == time
+@pytest.mark.parametrize(
+    ("losses", "text"),
+    [
+        ({0.25: 3, 1: 1}, "0.50"),
+        ({0.5: 1.9, 1: 1}, "<0.50"),
+        ({0.5: 3, 1: 2.1}, ">1.00"),
+        ({0.5: 1.9, 0.7: 2.1, 1: 2}, "1.00"),
+        ({0.5: 1.9, 1: math.nan}, ">1.00"),
+    ],
+)
+def test_a_ratio_is_interpolated_and_otherwise_bounded(losses, text):
+    assert str(ratio_at(2, losses)) == text
 
 
-def test_an_average_has_the_latest_fifth_and_nothing_later():
-    samples = [(x, torch.tensor(float(x))) for x in range(1, 26)]
-    assert [(x, y.item()) for x, y in averages(samples, 10)] == [(10, 9.5), (20, 18.5)]
+@pytest.mark.parametrize(("needed", "shares"), [(0.6, [1, 0.7, 0.5]), (1.2, [1, 1.4])])
+def test_budgets_are_run_until_they_enclose_the_target(needed, shares):
+    asked = []
+    enclose(1 / needed, lambda x: asked.append(x) or 1 / x)
+    assert asked == shares
 
 
 @pytest.mark.parametrize("system", plan.SYSTEMS)
 def test_every_system_gets_the_same_hardware(system):
-    row = Row(system, {}, plan.SLOW)
-    assert [row.batch(x) / row.duration(x) for x in (0, 1)] == [16, 8]
-    events = list(takewhile(lambda x: x.time < 600, plan.preemptions(system)))
-    assert events == sorted(events, key=lambda x: (x.time, x.is_start))
-    far = [(x.time, x.is_start) for x in events if 1 in x.sites]
-    assert far == [(110, False), (170, True), (410, False), (470, True)]
+    for situation, speeds in (plan.SLOW, [16, 8]), (plan.CRASHING, [4] * 8):
+        row = Row(system, {}, situation)
+        assert [row.batch(x) / row.duration(x) for x in range(row.num_learners)] == speeds
 
 
-def test_the_search_moves_both_ways_and_avoids_a_diverged_run():
+def test_crashes_depend_only_on_the_seed_and_strike_running_learners():
+    row = Row(plan.TORCHFT, {}, plan.CRASHING, seed=1, budget=6000)
+    outages, ready_at = faults.outages(row), {}
+    shorter = faults.outages(Row(plan.DEFAULTS, {}, plan.CRASHING, seed=1, budget=300))
+    assert shorter == outages[: len(shorter)] != []
+    for x in outages:
+        assert x.killed_at >= ready_at.get(x.learner, 0)
+        ready_at[x.learner] = x.ready_at
+    assert faults.steadiest(row) == min(ready_at, key=ready_at.get)
+    assert faults.availability(row) == pytest.approx(1 - 20 / 30 / 8, abs=0.015)
+
+
+@pytest.mark.parametrize(("h", "delay", "pace"), [(4, 1, 1), (2, 1, 1.3), (4, 0, 1.4)])
+def test_torchft_pays_only_for_the_transfer_that_its_delay_does_not_hide(h, delay, pace):
+    assert Row(plan.TORCHFT, {"sync_every": h, "delay": delay}).pace(0) == pytest.approx(pace)
+
+
+@pytest.mark.parametrize("shape", [(16, 48), (48, 16)])
+def test_torchft_is_given_our_flattening(shape):
+    matrix = torch.randn(shape) + 1
+    theirs = flattened(matrix)
+    flatten(matrix.numpy())
+    assert (theirs - matrix).norm() < 0.02 * matrix.norm()
+
+
+def test_the_search_moves_both_ways_and_leaves_our_beta_alone():
     def loss_of(row):
         rate = row.values["learning_rate"]
         return math.nan if rate > 0.02 else row.values["beta1"] - rate
 
-    assert tune(plan.DDP, loss_of) == {"beta1": 0.0, "learning_rate": 0.02}
+    assert tune(plan.DDP, plan.EQUAL, loss_of) == {"beta1": 0.0, "learning_rate": 0.02}
+    assert tune(plan.DEFAULTS, plan.CRASHING, loss_of) == {"beta1": 0.9, "learning_rate": 0.02}
 
 
-def test_ratios_pair_the_newest_runs_with_the_best_rival_and_keep_a_miss(tmp_path):
+def test_goodput_counts_only_steps_within_the_budget(tmp_path):
+    (tmp_path / "steps-0").write_text("0 0\n1 0\n3.5 0.9\n4.5 0\n")
+    (tmp_path / "steps-1").write_text("0 0\n")
+    figures = step_figures(Row(plan.DEFAULTS, {}, plan.SLOW, budget=4), tmp_path)
+    assert figures == {"goodput": pytest.approx(4.5 / 8, abs=0.001), "late": 0.2}
+
+
+def test_ratios_pair_undisturbed_runs_with_the_best_rival_and_keep_a_miss(tmp_path):
     ledger = Ledger(tmp_path / "runs.jsonl", "text")
-    for system, seed, end in [
-        (plan.GUIDE, 1, (100, 2)),
-        (plan.GUIDE, 1, (500, 2)),
-        (plan.GUIDE, 2, (2400, 2.1)),
-        (plan.TORCHFT, 1, (900, 2)),
-        (plan.TORCHFT, 2, (2400, 2.1)),
-        (plan.ALONE, 1, (1000, 2)),
-        (plan.ALONE, 2, (1100, 2)),
+    for system, seed, budget, result in [
+        (plan.DEFAULTS, 1, 250, {"loss": 3}),
+        (plan.DEFAULTS, 1, 1000, {"loss": 1}),
+        (plan.DEFAULTS, 1, 1000, {"loss": 0.5, "late": 0.1}),
+        (plan.DEFAULTS, 2, 1000, {"loss": 2.1}),
+        (plan.TORCHFT, 1, 1000, {"loss": 1.9}),
+        (plan.TORCHFT, 2, 1000, {"loss": 2.5}),
+        (plan.ALONE, 1, 1000, {"loss": 2}),
+        (plan.ALONE, 2, 1000, {"loss": 2}),
     ]:
-        ledger.add(Row(system, {}, seed=seed), {"curve": [(0, 3), end]})
-    report = Report(ledger.lines(), 2)
-    assert report.ratios(plan.GUIDE, plan.EQUAL, plan.ALTERNATIVES) == [0.5, math.inf]
+        ledger.add(Row(system, {}, seed=seed, budget=budget), result)
+    ratios = Report(ledger.lines()).ratios(plan.DEFAULTS, plan.EQUAL, plan.ALTERNATIVES)
+    assert list(map(str, ratios)) == ["0.50", ">1.00"]
 
 
 def test_a_ledger_continues_only_on_its_text(tmp_path):
@@ -72,7 +116,11 @@ def test_a_ledger_continues_only_on_its_text(tmp_path):
         Ledger(path, "another")
 
 
-@pytest.mark.parametrize("system", plan.OURS)
-def test_the_synchronizer_knows_its_flags(system, tmp_path):
-    flags = synchronizer_flags(Row(system, {}, step_s=0.025), tmp_path)
-    assert cli.commands["serve"].make_context("serve", flags).params["insecure"]
+def test_the_defaults_set_only_the_fleet_and_its_timeouts(tmp_path):
+    flags = synchronizer_flags(
+        Row(plan.DEFAULTS, {}, plan.HUB_LOST, step_s=0.03), tmp_path, STANDBY
+    )
+    assert cli.commands["serve"].make_context("serve", list(flags)).params["insecure"]
+    names = {x.partition("=")[0].removeprefix("--") for x in flags}
+    fleet = {"insecure", "address", "store", "num-learners", "peers", "redis", "key-file"}
+    assert all(x.endswith("-s") for x in names - fleet)

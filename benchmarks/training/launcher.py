@@ -1,8 +1,8 @@
-"""Forks a site's processes, because importing torch would take as long as hundreds of steps.
+"""Forks a site's learners, because importing torch would take as long as hundreds of steps.
 
-Each line of standard input kills the running process. Unless it is empty, it is the next `Job`.
-The argument is torchft's environment, which supplies only the packages that ours lacks, so all
-systems run on the same torch.
+Each line of standard input is a `Job` to start, or the number of a learner to kill. The argument
+is torchft's environment, which supplies only the packages that ours lacks, so all systems run on
+the same torch.
 """
 
 from __future__ import annotations
@@ -14,23 +14,21 @@ import multiprocessing
 import os
 import signal
 import sys
-import time
 import traceback
 from pathlib import Path
 from types import ModuleType
 
-from benchmarks.paper.fused_step import FusedTrainee
-from benchmarks.training import with_ddp, with_ours
-from benchmarks.training.plan import DATA_PARALLEL, TORCHFT, Row
-from benchmarks.training.site import Job, train
+from benchmarks.training import with_ours
+from benchmarks.training.learner import Job, train
+from benchmarks.training.model import Replica
+from benchmarks.training.plan import OURS, Row
 
 
-def _train_or_fail(job: Job, system: ModuleType) -> None:
+def _train_or_fail(job: Job, replica: Replica, system: ModuleType) -> None:
     try:
-        train(job, system.join)
+        train(job, replica, system.join)
     except Exception:
         traceback.print_exc()
-        time.sleep(1)  # A rank of DDP may see its peer's death just before its own.
         os.killpg(0, signal.SIGKILL)
 
 
@@ -38,22 +36,21 @@ def main(environment: Path) -> None:
     """Follows the orders. It dies if a process fails by itself."""
     sys.path += map(str, environment.glob("lib/*/site-packages"))
     importlib.import_module("torch._dynamo")  # An optimizer would import it at every start.
-    rivals = dict.fromkeys(DATA_PARALLEL, with_ddp)
-    rivals[TORCHFT] = importlib.import_module("benchmarks.training.with_torchft")
-    process = None
-    for line in sys.stdin:
-        if process:
-            process.kill()
-        if line.strip():
-            fields = json.loads(line)
-            job = Job(Row(**fields.pop("row")), **fields)
-            if not process:
-                FusedTrainee(job.row.setup(Path(job.data)))  # This compiles the step for all forks.
-                gc.freeze()
-            arguments = job, rivals.get(job.row.system, with_ours)
-            context = multiprocessing.get_context("fork")
-            process = context.Process(target=_train_or_fail, args=arguments, daemon=True)
-            process.start()
+    rivals = importlib.import_module("benchmarks.training.with_torchft")
+    processes, replicas = {}, {}
+    for order in map(json.loads, sys.stdin):
+        if isinstance(order, int):
+            processes[order].kill()
+            continue
+        job = Job(Row(**order.pop("row")), **order)
+        if not job.ready_at:  # A restart takes no processor time from the others for this.
+            replicas[job.learner] = Replica(job.row, Path(job.data), job.learner)
+            gc.freeze()
+        system = with_ours if job.row.system in OURS else rivals
+        processes[job.learner] = process = multiprocessing.get_context("fork").Process(
+            target=_train_or_fail, args=(job, replicas[job.learner], system), daemon=True
+        )
+        process.start()
 
 
 if __name__ == "__main__":

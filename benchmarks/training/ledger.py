@@ -6,12 +6,20 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from benchmarks.harness.journals import Lines, read_lines
 from benchmarks.training.plan import Row
+
+MAX_LATE: Final = 0.02
+MAX_DELAY: Final = 5.0
+
+
+def is_disturbed(line: Mapping[str, Any]) -> bool:
+    """Whether the machine was late for too many of a run's steps, or for one of its faults."""
+    return bool(line.get("late", 0) > MAX_LATE or line.get("delay", 0) > MAX_DELAY)
 
 
 class Ledger:

@@ -1,57 +1,71 @@
-"""The systems, the situations and the scale. All times are in steps of a site at full speed."""
+"""The systems, the situations and the scale. All times are in steps of a learner at full speed."""
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator
+import functools
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from decoupled_diloco.settings import RunSettings
 from learner_client.train.corpus import open_corpus
-from learner_client.train.model_config import config_for
+from learner_client.train.model_config import ModelConfig
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
-GUIDE, DEFAULTS, TORCHFT, ALONE = "guide", "defaults", "torchft", "alone"
-FREQUENT, DDP, FREE_DDP = "frequent", "ddp", "free-ddp"
+DEFAULTS, CLASSIC, TORCHFT, FLATTENED = "defaults", "classic", "torchft", "flattened"
+DDP, ALONE, FREE_DDP = "ddp", "alone", "free-ddp"
 SYSTEMS: Final = {
-    GUIDE: "This project, the guide's settings",
-    FREQUENT: "The same with H = 6",
     DEFAULTS: "This project, defaults",
-    TORCHFT: "torchft streaming DiLoCo",
-    DDP: "DDP",
-    ALONE: "The faster site alone",
-    FREE_DDP: "DDP on an unlimited link",
+    TORCHFT: "torchft's streaming DiLoCo",
+    DDP: "Elastic DDP",
+    ALONE: "One site alone, without faults",
+    FLATTENED: "torchft with this project's flattening",
+    FREE_DDP: "Elastic DDP on an unlimited link",
+    CLASSIC: "This project, recipe classic",
 }
-OURS: Final = (GUIDE, FREQUENT, DEFAULTS)
+OURS: Final = (DEFAULTS, CLASSIC)
+STREAMING: Final = (TORCHFT, FLATTENED)
 ALTERNATIVES: Final = (TORCHFT, DDP, ALONE)
-"""`FREE_DDP` is only a reference: it stands for a compression that loses and costs nothing."""
-DATA_PARALLEL: Final = (DDP, FREE_DDP)
+"""What a user can run today. `FLATTENED` and `FREE_DDP` only show where a difference comes from."""
 
-EQUAL, SLOW, PREEMPTED = "equal", "slow", "preempted"
+EQUAL, SLOW, PREEMPTED, CRASHING, HUB_LOST = "equal", "slow", "preempted", "crashing", "hub-lost"
 SITUATIONS: Final = {
     EQUAL: "Equal sites",
     SLOW: "One at half speed",
     PREEMPTED: "One preempted regularly",
+    CRASHING: "Eight crashing learners",
+    HUB_LOST: "The leader's site lost",
 }
+
+MODEL: Final = ModelConfig(
+    vocab_size=256,
+    sequence_length=16,
+    num_layers=2,
+    hidden_size=64,
+    num_heads=4,
+    intermediate_size=128,
+)
+SITE_BATCH: Final = 16
+"""Sequences per step, which the learners of a site divide."""
+BUDGET: Final = 1000
+BUDGETS: Final = dict.fromkeys(SITUATIONS, BUDGET) | {CRASHING: 600}
+"""The length of a rival's run."""
+STEP_S: Final = dict.fromkeys(SITUATIONS, 0.03) | {CRASHING: 0.08}
+"""With these, this project takes about half of two cores."""
 
 GUIDE_STEP_S: Final = 4.0
 LINK_BITS: Final = 10e9 * GUIDE_STEP_S / 8e9
 """Per parameter, step and direction: the guide's 10 Gbit/s for 8B parameters."""
-LINK_FACTORS: Final = {TORCHFT: 4, DDP: 2, FREE_DDP: 0}
+LINK_FACTORS: Final = {TORCHFT: 4, FLATTENED: 4, DDP: 2, FREE_DDP: 0}
 """These send fp32, so a faster link stands for their FP8 and bf16 on GPUs. 0 is no limit."""
-BATCH: Final = 16
-DDP_BATCHES: Final = 4
-"""Per all-reduce. They are the fewest that hide its 16 bits per parameter."""
-TARGET_STEPS: Final = 2000
-"""The target is the loss of one tuned site after this time."""
-LIMIT_STEPS: Final = 2400
-PREEMPTION_PERIOD, ABSENCE, START_UP = 300, 60, 20
+MAX_FRAGMENTS: Final = 6
+"""Of torchft. It does not cut tensors, and the embedding is a sixth of this model."""
 CHECKPOINT_PERIOD: Final = 15
 TIMEOUT: Final = 4
 """Of heartbeats. The default of 5 s would be 1.25 steps, which two shared cores cannot keep."""
+TORCHFT_TIMEOUT: Final = 60 / GUIDE_STEP_S
+"""Its default for collectives and stragglers. One that a healing outlasts causes more healing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +74,7 @@ class Row:
 
     Attributes:
         values: the settings that are tuned.
+        budget: the wall time over which the learning rate decays, and after which the run ends.
         step_s: the least duration of a step. With 0, steps are counted instead of timed.
     """
 
@@ -67,73 +82,70 @@ class Row:
     values: dict[str, Any]
     situation: str = EQUAL
     seed: int = 0
+    budget: int = BUDGET
     step_s: float = 0.0
 
-    def duration(self, site: int) -> int:
-        """Returns the time of a site's step."""
-        if self.system == DDP:
-            return DDP_BATCHES
-        return 2 if self._is_slow(site) and self.system in OURS else 1
+    @property
+    def num_learners(self) -> int:
+        """Those of both sites. The first half is at the hub's site."""
+        return 8 if self.situation == CRASHING else 2
 
-    def batch(self, site: int) -> int:
-        """Returns a site's sequences per step. A slow one takes fewer if the other would wait."""
-        return BATCH * self.duration(site) // (2 if self._is_slow(site) else 1)
+    @property
+    def num_fragments(self) -> int:
+        """The most that torchft allows with this H and delay, which are the easiest to hide."""
+        h, delay = self.values["sync_every"], self.values["delay"]
+        return max(x for x in range(1, MAX_FRAGMENTS + 1) if h % x == 0 and h // x > delay)
 
-    def _is_slow(self, site: int) -> bool:
-        return self.situation == SLOW and site == 1
+    def duration(self, learner: int) -> int:
+        """Returns the time for which a learner computes in one step."""
+        if self.system == DDP:  # It accumulates the fewest batches that hide its all-reduce.
+            return int(self._all_reduce_time()) + 1
+        return 2 if self._is_slow(learner) and self.system in OURS else 1
 
-    def run_settings(self) -> dict[str, Any]:
-        """Returns the settings of our run that are not defaults, apart from the timeouts."""
-        settings: dict[str, Any] = {"num_learners": 2}
-        if self.system in {GUIDE, FREQUENT}:
-            settings |= {
-                "outer_optimizer": "isoloco-wide",
-                "codec_up": "int4",
-                "codec_down": "int4",
-            }
-            settings |= RunSettings.defaults_given(settings)
-        if self.system == FREQUENT:  # This is the H that the search finds for torchft.
-            settings |= {"sync_interval": 6, "num_fragments": 6}
-        return settings
+    def pace(self, learner: int) -> float:
+        """Returns the `duration`, plus the time per step for which the link blocks torchft."""
+        if self.system not in STREAMING:
+            return self.duration(learner)
+        hidden = self.num_fragments * self.values["delay"]
+        return float(1 + max(self._all_reduce_time() - hidden, 0) / self.values["sync_every"])
 
-    def setup(self, data: Path, site: int = 0) -> Setup:
-        """Returns a site's model, data and inner optimizer."""
+    def batch(self, learner: int) -> int:
+        """Returns the sequences of a step. A slow learner takes fewer if the others would wait."""
+        full = 2 * SITE_BATCH // self.num_learners * self.duration(learner)
+        return full // 2 if self._is_slow(learner) else full
+
+    def _is_slow(self, learner: int) -> bool:
+        return self.situation == SLOW and learner == 1
+
+    def _all_reduce_time(self) -> float:
+        """Of the whole model, on a ring that crosses the link once in each direction."""
+        bits = 32 * 2 * (self.num_learners - 1) / self.num_learners
+        return bits / (LINK_BITS * LINK_FACTORS[self.system])
+
+    def setup(self, data: Path, batch: int) -> Setup:
+        """Returns the model, the data and the inner optimizer, whose schedule counts wall time."""
         trainer = TrainSettings(
-            preset="micro",
-            sequence_length=16,
-            batch_size=self.batch(site),
+            sequence_length=MODEL.sequence_length,
+            batch_size=batch,
             learning_rate=self.values["learning_rate"],
             beta1=self.values["beta1"],
-            warmup_steps=60 * self.duration(0),
-            min_learning_rate_ratio=1.0,
-            num_shards=2,
+            warmup_steps=self.budget // 10,
+            total_global_steps=self.budget,
+            num_shards=self.num_learners,
             seed=self.seed,
         )
-        corpus, run = open_corpus(data), RunSettings(**self.run_settings())
-        return Setup(
-            run=run, trainer=trainer, corpus=corpus, config=config_for(trainer, corpus.info)
-        )
+        run = RunSettings(num_learners=self.num_learners)
+        return Setup(run=run, trainer=trainer, corpus=_corpus(data), config=MODEL)
+
+
+_corpus: Final = functools.cache(open_corpus)
 
 
 def is_counted(system: str, situation: str) -> bool:
-    """Whether a run waits for nothing, so that its number of steps is its time."""
-    return system == ALONE or (system == FREE_DDP and situation != PREEMPTED)
+    """Whether a rival is assumed to wait for nothing, so that its steps give its time."""
+    return system == ALONE or (system not in {*OURS, TORCHFT} and situation in {EQUAL, SLOW})
 
 
-class Event(NamedTuple):
-    """Kills the processes of some sites, or starts them. A restart then takes `START_UP`."""
-
-    time: int
-    sites: tuple[int, ...]
-    is_start: bool
-
-
-def preemptions(system: str) -> Iterator[Event]:
-    """Yields the events of `PREEMPTED` in order, without end."""
-    for lost in itertools.count((PREEMPTION_PERIOD - ABSENCE - START_UP) // 2, PREEMPTION_PERIOD):
-        affected = (0, 1) if system in DATA_PARALLEL else (1,)
-        yield Event(lost, affected, is_start=False)
-        if system in DATA_PARALLEL:  # An elastic torchrun restarts all ranks at every change.
-            yield Event(lost, (0,), is_start=True)
-            yield Event(lost + ABSENCE, (0,), is_start=False)
-        yield Event(lost + ABSENCE, affected, is_start=True)
+def stand_in(system: str, situation: str) -> str:
+    """Returns the situation whose runs hold for this one. A site alone has only the budget."""
+    return EQUAL if system == ALONE and BUDGETS[situation] == BUDGET else situation

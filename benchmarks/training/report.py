@@ -2,145 +2,213 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final
-
-import numpy as np
 
 from benchmarks.harness.journals import Lines
 from benchmarks.harness.output import publish, spread
 from benchmarks.peers.environments import version_of
-from benchmarks.training import plan
-from benchmarks.training.curve import time_to
-from benchmarks.training.plan import SITUATIONS, SYSTEMS, Row
+from benchmarks.training import faults, plan
+from benchmarks.training.ledger import MAX_DELAY, MAX_LATE, is_disturbed
+from benchmarks.training.plan import BUDGETS, SITUATIONS, SYSTEMS, Row
+from benchmarks.training.ratio import Ratio, ratio_at
 from diloco_fleet.report.plots import new_figure
 from diloco_fleet.report.text import markdown_table
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 _STYLES: Final[dict[str, dict[str, Any]]] = {
-    plan.GUIDE: {"color": "#0059b3", "linewidth": 2.6, "zorder": 3},
-    plan.FREQUENT: {"color": "#0059b3", "linestyle": "--"},
-    plan.DEFAULTS: {"color": "#56b4e9"},
-    plan.TORCHFT: {"color": "#d55e00"},
-    plan.DDP: {"color": "#009e73"},
-    plan.ALONE: {"color": "#666666"},
-    plan.FREE_DDP: {"color": "#009e73", "linestyle": ":"},
+    plan.TORCHFT: {"color": "#d55e00", "marker": "s"},
+    plan.DDP: {"color": "#009e73", "marker": "D"},
+    plan.ALONE: {"color": "#666666", "marker": "v"},
+    plan.FLATTENED: {"color": "#d55e00", "marker": "s", "markerfacecolor": "none"},
+    plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
+}
+_OUR_COLOR: Final = "#0059b3"
+_FIGURES: Final = {
+    "loss": "Final loss",
+    "goodput": "Goodput",
+    "late": "Late steps",
+    "delay": "Latest fault",
+    "load": "Load",
+    "bits": "Bits on the link",
+    "participation": "Participation",
+    "h": "Measured H",
+    "unflattened": "Rounds that skipped flattening",
 }
 
+_TableRow = tuple[str, Callable[[str], str]]
+"""A label, and the cell of each situation."""
 
-def _cell(values: Collection[float], digits: int = 0) -> str:
-    """Formats one value per seed. A run that missed the target is not left out of a mean."""
-    if len(values) > 1 and all(map(math.isfinite, values)):
-        return spread(values, digits)
-    return ", ".join(f"{x:.{digits}f}" if math.isfinite(x) else "missed" for x in values)
+
+def _cell(values: Collection[float], digits: int) -> str:
+    return spread(values, digits) if len(values) > 1 else "".join(f"{x:.{digits}f}" for x in values)
+
+
+def _ratio_cell(ratios: Collection[Ratio]) -> str:
+    """A bound is never averaged or left out."""
+    if any(x.bound for x in ratios):
+        return ", ".join(dict.fromkeys(map(str, ratios)))
+    return _cell([x.value for x in ratios], 2)
+
+
+def _table(title: str, rows: Iterable[_TableRow]) -> str:
+    """Has one column per situation, and leaves out empty rows."""
+    cells = ([label, *map(cell, SITUATIONS)] for label, cell in rows)
+    return markdown_table([title, *SITUATIONS.values()], [x for x in cells if any(x[1:])])
 
 
 class Report:
-    """The lines of a `Ledger`, judged against a target loss."""
+    """The lines of a `Ledger`. Of a repeated row, the newest undisturbed run counts."""
 
-    def __init__(self, lines: Lines, target: float) -> None:
-        self._target = target
-        self._runs = [(Row(**x["row"]), x) for x in lines if x["row"]["seed"]]
-        self._trials = Counter(x["row"]["system"] for x in lines if not x["row"]["seed"])
+    def __init__(self, lines: Lines) -> None:
+        runs = [(Row(**x["row"]), x) for x in lines]
+        self._runs = [(row, line) for row, line in runs if row.seed]
+        self._trials = Counter((x.system, x.num_learners) for x, _ in runs if not x.seed)
+        self._counting = {
+            (row.system, row.situation, row.seed, row.budget / BUDGETS[row.situation]): line
+            for row, line in self._runs
+            if not is_disturbed(line)
+        }
 
-    def _curves(self, system: str, situation: str) -> dict[int, Any]:
-        wanted = system, plan.EQUAL if system == plan.ALONE else situation
-        return {x.seed: y["curve"] for x, y in self._runs if (x.system, x.situation) == wanted}
+    def by_seed(
+        self, system: str, situation: str, figure: str = "loss", share: float = 1.0
+    ) -> dict[int, float]:
+        """Returns a figure of the runs with this share of the rivals' budget."""
+        wanted = system, plan.stand_in(system, situation), share
+        return {
+            seed: line[figure]
+            for (name, case, seed, length), line in self._counting.items()
+            if (name, case, length) == wanted and figure in line
+        }
 
-    def times(self, system: str, situation: str) -> dict[int, float]:
-        """Returns the time of each seed's newest run."""
-        return {k: time_to(self._target, v) for k, v in self._curves(system, situation).items()}
+    def best_of(self, rivals: Collection[str], situation: str) -> dict[int, float]:
+        """Returns the losses of the rival with the lowest mean."""
+        losses = filter(None, (self.by_seed(x, situation) for x in rivals))
+        return min(losses, key=lambda x: statistics.fmean(x.values()), default={})
 
-    def ratios(self, system: str, situation: str, rivals: Collection[str]) -> list[float]:
-        """Divides each seed's time by that of the rival with the best mean.
-
-        A rival that missed the target counts as if it had reached it at the limit.
-        """
-        found = [
-            {seed: min(time, plan.LIMIT_STEPS) for seed, time in times.items()}
-            for rival in rivals
-            if (times := self.times(rival, situation))
+    def ratios(self, system: str, situation: str, rivals: Collection[str]) -> list[Ratio]:
+        """Compares each seed of one of our systems with the same seed of the best rival."""
+        return [
+            ratio_at(target, losses)
+            for seed, target in sorted(self.best_of(rivals, situation).items())
+            if (losses := self._by_share(system, situation, seed))
         ]
-        best = min(found, key=lambda x: statistics.fmean(x.values()), default={})
-        return [x / best[seed] for seed, x in self.times(system, situation).items() if seed in best]
 
-    def _summary(self) -> str:
+    def _by_share(self, *wanted: object) -> dict[float, float]:
+        return {key[3]: x["loss"] for key, x in self._counting.items() if key[:3] == wanted}
+
+    def _ratio_table(self) -> str:
+        def row(system: str, name: str, rivals: Collection[str]) -> _TableRow:
+            return name, lambda x: _ratio_cell(self.ratios(system, x, rivals))
+
         rows = [
-            [label, *(_cell(self.times(system, x).values()) for x in SITUATIONS)]
-            for system, label in SYSTEMS.items()
+            row(plan.DEFAULTS, "**The best alternative**", plan.ALTERNATIVES),
+            *(row(plan.DEFAULTS, SYSTEMS[x], [x]) for x in _STYLES),
+            row(plan.CLASSIC, "The best alternative, with the recipe classic", plan.ALTERNATIVES),
         ]
-        references = {"the best alternative": plan.ALTERNATIVES, "unlimited DDP": [plan.FREE_DDP]}
-        for name, rivals in references.items():
-            for system in plan.OURS:
-                cells = (_cell(self.ratios(system, x, rivals), 2) for x in SITUATIONS)
-                rows.append([f"{SYSTEMS[system]}, over {name}", *cells])
-        return markdown_table(["Time to the target", *SITUATIONS.values()], rows)
+        return _table("The defaults' time over that of", rows)
+
+    def _figure_table(self, title: str, figure: str, digits: int, *more: _TableRow) -> str:
+        def row(system: str) -> _TableRow:
+            return SYSTEMS[system], lambda x: _cell(
+                self.by_seed(system, x, figure).values(), digits
+            )
+
+        return _table(title, [*map(row, SYSTEMS), *more])
+
+    def _availability(self, situation: str) -> str:
+        seeds = self.by_seed(plan.DEFAULTS, situation)
+        rows = (Row(plan.DEFAULTS, {}, situation, x, BUDGETS[situation]) for x in seeds)
+        return _cell(list(map(faults.availability, rows)), 2)
 
     def _settings(self) -> str:
-        tuned = {row.system: row.values.items() for row, _ in self._runs}
+        tuned = {
+            (row.system, row.num_learners): ", ".join(f"{k} {v}" for k, v in row.values.items())
+            for row, _ in self._runs
+        }
         rows = [
-            [SYSTEMS[system], str(self._trials[system]), ", ".join(f"{k} {v}" for k, v in values)]
-            for system, values in tuned.items()
+            [SYSTEMS[system], str(size), str(self._trials[system, size]), values]
+            for (system, size), values in sorted(tuned.items())
         ]
-        return markdown_table(["System", "Trials", "Tuned settings"], rows)
+        return markdown_table(["System", "Learners", "Trials", "Settings"], rows)
 
     def _every_run(self) -> str:
-        figures = {"bits": "Bits on the link", "participation": "Participation", "h": "Measured H"}
+        runs = sorted(self._runs, key=lambda x: (x[0].situation, x[0].system, x[0].seed))
         rows = [
             [
-                *map(str, (row.situation, row.system, row.seed, row.step_s or "counted")),
-                _cell([time_to(self._target, line["curve"])]),
-                f"{line['curve'][-1][1]:.3f}",
-                ", ".join(f"{x:.0%}" for x in line.get("busy", ())),
-                *(f"{line[x]:.3g}" if x in line else "" for x in figures),
+                *map(str, (row.situation, row.system, row.seed, row.budget)),
+                f"{row.step_s or 'counted'}{', disturbed' * is_disturbed(line)}",
+                *(f"{line[x]:.4g}" if x in line else "" for x in _FIGURES),
             ]
-            for row, line in self._runs
+            for row, line in runs
         ]
-        names = ["Situation", "System", "Seed", "Step, s", "Time", "Last loss", "Sites training"]
-        return markdown_table([*names, *figures.values()], sorted(rows, key=lambda x: x[:3]))
+        names = ["Situation", "System", "Seed", "Budget", "Step, s", *_FIGURES.values()]
+        return markdown_table(names, rows)
 
     def figure(self) -> Figure:
-        """Draws the mean time that the seeds took to each loss."""
-        figure = new_figure(10, 3.9)
-        panels = figure.subplots(1, len(SITUATIONS), sharey=True)
-        for axes, (situation, title) in zip(panels, SITUATIONS.items(), strict=True):
-            for system, label in SYSTEMS.items():
-                if curves := self._curves(system, situation).values():
-                    lowest = max(self._target, *(min(y for _, y in x) for x in curves))
-                    levels = np.linspace(self._target + 0.25, lowest)
-                    times = [statistics.fmean(time_to(y, x) for x in curves) for y in levels]
-                    end = {"marker": "o", "markevery": [-1]} if lowest == self._target else {}
-                    axes.plot(times, levels, label=label, **end, **_STYLES[system])
-            axes.axhline(self._target, color="black", linewidth=0.6, zorder=1)
-            axes.text(40, self._target + 0.004, "target")
-            axes.set(title=title, xlim=(0, plan.LIMIT_STEPS))
-            axes.set_ylim(self._target - 0.015, self._target + 0.25)
-            axes.spines[["top", "right"]].set_visible(False)
-        panels[0].set_ylabel("Held-out loss, nats per byte")
-        panels[1].set_xlabel("Wall time, in steps of a site at full speed")
+        """Draws the mean final loss of each system by the length of its run."""
+        figure = new_figure(12, 4)
+        panels = figure.subplots(1, len(SITUATIONS))
+        for axes, situation in zip(panels, SITUATIONS, strict=True):
+            self._draw(axes, situation)
+        panels[0].set_ylabel("Final held-out loss, nats per byte")
+        panels[2].set_xlabel("Wall time of a whole run, over that of the other systems")
         entries = panels[0].get_legend_handles_labels()
-        figure.legend(*entries, loc="outside lower center", ncols=4, frameon=False)
+        figure.legend(*entries, loc="outside lower center", ncols=3, frameon=False)
         return figure
+
+    def _draw(self, axes: Axes, situation: str) -> None:
+        seeds = self.by_seed(plan.DEFAULTS, situation)
+        curves = [self._by_share(plan.DEFAULTS, situation, x) for x in seeds]
+        shares = sorted(set.intersection(*map(set, curves))) if curves else []
+        means = [statistics.fmean(x[share] for x in curves) for share in shares]
+        axes.plot(shares, means, "o-", color=_OUR_COLOR, lw=2.4, label=SYSTEMS[plan.DEFAULTS])
+        for system, style in _STYLES.items():
+            if losses := self.by_seed(system, situation).values():
+                loss = statistics.fmean(losses)
+                axes.plot(1, loss, linestyle="", markersize=7, label=SYSTEMS[system], **style)
+        title = SITUATIONS[situation]
+        if ratios := self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES):
+            ratio = statistics.fmean(x.value for x in ratios)
+            loss = statistics.fmean(self.best_of(plan.ALTERNATIVES, situation).values())
+            arrow = {"arrowstyle": "->", "linestyle": "--", "shrinkA": 5}
+            axes.annotate("", (ratio, loss), (1, loss), arrowprops=arrow)
+            title += f"\n{_ratio_cell(ratios)} of the time"
+        axes.set_title(title, fontsize=11)
+        axes.set_xlim(left=0.2)
+        axes.spines[["top", "right"]].set_visible(False)
 
     def publish(self) -> None:
         """Writes the results."""
-        heading = (
-            f"Wall time to a held-out loss of {self._target}, in steps of a site at full speed; "
-            f"{version_of('torchft')}. ± is the standard deviation over the seeds. A run has "
-            f"missed the target after {plan.LIMIT_STEPS}."
+        parts = (
+            "The wall time with which this project ends at another system's final loss, over that "
+            f"system's time; {version_of('torchft')}. ± is the standard deviation over the seeds, "
+            "and < or > marks a loss beyond those of our runs. An empty cell was not measured.",
+            self._ratio_table(),
+            f"All systems have the same wall time here: {plan.BUDGET} steps, or "
+            f"{BUDGETS[plan.CRASHING]} with eight learners. Losses are held-out nats per byte. "
+            "Goodput is the share of the learners' time in inner steps.",
+            self._figure_table("Final loss", "loss", 3),
+            self._figure_table("Goodput", "goodput", 2, ("The limit", self._availability)),
+            self._settings(),
+            "Every run follows. It is disturbed, and does not count, if the machine woke the "
+            f"learners late for over {MAX_LATE:.0%} of their steps, or caused a fault over "
+            f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts. Bits are per "
+            "parameter and step. `training.jsonl` also has the trials, and each run's commit.",
+            self._every_run(),
         )
-        note = (
-            "Every run follows; of a repeated row, the last counts. Bits are per parameter and "
-            "step. `training.jsonl` has each run's curve and commit."
-        )
-        parts = heading, self._summary(), self._settings(), note, self._every_run()
         data = {
-            x: {y: {k: _cell([v]) for k, v in self.times(y, x).items()} for y in SYSTEMS}
-            for x in SITUATIONS
+            case: {
+                "losses": {x: self.by_seed(x, case) for x in SYSTEMS},
+                "ratios": {
+                    x: list(map(str, self.ratios(plan.DEFAULTS, case, [x]))) for x in _STYLES
+                },
+            }
+            for case in SITUATIONS
         }
         publish("training", data, "\n\n".join(map(str.strip, parts)), self.figure(), kind="bench")

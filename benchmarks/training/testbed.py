@@ -1,73 +1,72 @@
-"""Two sites and their link, on which one row after another runs."""
+"""Two sites and their link, on which one paced row after another runs."""
 
 from __future__ import annotations
 
-import itertools
 import json
-import subprocess
+import os
 import sys
 import tempfile
-import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from benchmarks.harness.lockstep_fleet import LockstepFleet
-from benchmarks.harness.process import SYNCHRONIZER, Process
+from benchmarks.harness.process import Process
 from benchmarks.harness.process_set import ProcessSet
-from benchmarks.paper.fused_step import FusedTrainee
-from benchmarks.peers.job import PORT
-from benchmarks.peers.network import HUB, TwoSites
-from benchmarks.training import plan
-from benchmarks.training.curve import Sample, losses
-from benchmarks.training.plan import Event, Row
-from benchmarks.training.site import SAMPLE_PERIOD, Job
+from benchmarks.peers.network import TwoSites
+from benchmarks.training import faults, plan
+from benchmarks.training.hubs import Event, Hubs
+from benchmarks.training.learner import Job
+from benchmarks.training.model import Replica, held_out_loss
+from benchmarks.training.plan import Row
 from diloco_fleet.replay.stats import stats_of
-from learner_client.train.setup import Setup
+from learner_client import load_published
 from synchronizer_server.tape.reader import Tape
 
-_SITES: Final = (0, 1)
-_NICENESS: Final = "-15"
+_NICENESS: Final = -20
 _BURST_BYTES: Final = 3200
 """Two packets. A larger bucket would let a whole fragment pass at once."""
+_LATE: Final = 0.5
+"""A step is late if the machine woke its process more than this share of a step after its time."""
 
 
-def synchronizer_flags(row: Row, store: Path) -> list[str]:
-    """Returns all flags of our hub."""
-    settings = row.run_settings() | {
-        "address": f"{HUB}:{PORT}",
-        "store": store,
-        "heartbeat_interval_s": row.step_s,
-        "heartbeat_timeout_s": plan.TIMEOUT * row.step_s,
-        "push_floor_s": plan.TIMEOUT * row.step_s,
+def _set_niceness(pid: int, niceness: int) -> None:
+    os.setpriority(os.PRIO_PROCESS, pid, niceness)
+    with suppress(OSError):  # Some kernels share the processor equally among sessions.
+        Path(f"/proc/{pid}/autogroup").write_text(str(niceness))
+
+
+def step_figures(row: Row, folder: Path) -> dict[str, float]:
+    """Returns the share of the learners' time in inner steps, and the share of late steps."""
+    trained, lateness = 0.0, []
+    for learner in range(row.num_learners):
+        steps = np.loadtxt(folder / f"steps-{learner}", ndmin=2)
+        trained += np.clip(row.budget - steps[:, 0], 0, row.duration(learner)).sum()
+        lateness += steps[:, 1].tolist()
+    return {
+        "goodput": round(float(trained) / row.num_learners / row.budget, 3),
+        "late": round(float(np.mean(np.array(lateness) > _LATE)), 4),
     }
-    return ["--insecure", *(f"--{k.replace('_', '-')}={v}" for k, v in settings.items())]
 
 
-def _single_job(row: Row, setup: Setup) -> Iterator[Sample]:
-    batch = row.batch(0) + row.batch(1) * (row.system != plan.ALONE)
-    trainee = FusedTrainee(replace(setup, trainer=replace(setup.trainer, batch_size=batch)))
-    for count in itertools.count(1):
-        trainee.step((count - 1) * row.duration(0))
-        if count % SAMPLE_PERIOD == 0:
-            yield count * row.duration(0), trainee.weights.clone()
-
-
-def _lockstep(setup: Setup) -> Iterator[Sample]:
-    fleet = LockstepFleet(setup)
-    while True:
-        fleet.run_rounds(SAMPLE_PERIOD)
-        yield fleet.local_step, fleet.members["learner-0"].trainee.weights.clone()
+def _round_figures(tape: Tape) -> dict[str, float]:
+    stats, skipped = stats_of(tape), sum(x.round.skips_flattening for x in tape)
+    return {
+        "participation": round(stats.participation or 0, 3),
+        "h": round(stats.measured_h or 0, 1),
+        "unflattened": skipped,
+    }
 
 
 class Testbed(ProcessSet):
-    """The hub and site 0 are on one side of the link, and site 1 is on the other.
+    """The hub and the first site are on one side of the link, and the second site on the other.
 
     Args:
         stack: ends everything when it closes.
@@ -78,6 +77,9 @@ class Testbed(ProcessSet):
     def __init__(self, stack: ExitStack, data: Path, torchft: Path) -> None:
         super().__init__(stack, variables={"OMP_NUM_THREADS": "1", "no_proxy": "*"})
         self._data, self._torchft = data, torchft
+        # This process times the faults.
+        stack.callback(_set_niceness, os.getpid(), os.nice(0))
+        _set_niceness(os.getpid(), _NICENESS)
         self._network = TwoSites(stack, workers=2, far_workers=1)
         command = [sys.executable, "-m", "benchmarks.training.launcher", torchft]
         self._launchers = [
@@ -86,99 +88,85 @@ class Testbed(ProcessSet):
         ]
 
     def start(self, name: str, command: Sequence[object], **variables: str | None) -> Process:
-        """Starts a process at a high priority, so that the evaluation does not delay it."""
-        process = super().start(name, ["nice", "-n", _NICENESS, *command], **variables)
-        with suppress(OSError):  # Some kernels share the processor equally among sessions.
-            Path(f"/proc/{process.pid}/autogroup").write_text(_NICENESS)
+        """Starts a process at a high priority, so that other programs do not delay it."""
+        process = super().start(name, command, **variables)
+        _set_niceness(process.pid, _NICENESS)
         return process
 
-    def run(self, row: Row, *, period: int, limit: int, target: float = 0.0) -> dict[str, Any]:
-        """Trains to the target or the time limit. Returns the ``curve``, with a point per period.
+    def run(self, row: Row) -> dict[str, Any]:
+        """Trains for a row's budget.
 
-        A paced row also returns the share of the time that each site trained, and the bits per
-        parameter and step that crossed the link in the busier direction.
+        Returns:
+            The final ``loss``, the `step_figures`, the longest ``delay`` of a fault, the machine's
+            ``load``, and the ``bits`` per parameter and step in the link's busier direction.
         """
-        setup, curve = row.setup(self._data), []
-        size = sum(x.numel() for x in setup.build_model().parameters())
-        with ExitStack() as stack:
-            # An fsync would take 160 times too long at this scale, so the files lie in memory.
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
-            if row.step_s or row.system == plan.TORCHFT:
-                self._begin(stack, row, folder, size)
-                samples = self._samples(folder)
-            else:
-                samples = _lockstep(setup) if row.system in plan.OURS else _single_job(row, setup)
-            began, before = time.monotonic(), self._network.bytes_across()
-            for now, loss in losses(setup, samples, period):
-                curve.append((now, loss))
-                if now >= limit or loss <= target:
-                    break
-            result: dict[str, Any] = {"curve": curve}
-            if row.step_s:
-                elapsed = (time.monotonic() - began) / row.step_s
-                sent = int(np.subtract(self._network.bytes_across(), before).max())
-                counts = [(folder / f"steps-{x}").stat().st_size * row.duration(x) for x in _SITES]
-                result["busy"] = [round(x / elapsed, 3) for x in counts]
-                result["bits"] = round(8 * sent / size / elapsed, 2)
-                if row.system in plan.OURS:
-                    stats = stats_of(Tape(folder / "store"))
-                    result |= {"participation": stats.participation, "h": stats.measured_h}
-            return result
-
-    def _begin(self, stack: ExitStack, row: Row, folder: Path, size: int) -> None:
-        """Starts the row's processes, and its clock once both sites have joined."""
+        blank = Replica(row, self._data, 0)
+        size = len(blank.trainee.weights)
         bits = plan.LINK_BITS * plan.LINK_FACTORS.get(row.system, 1) * size
-        self._network.shape(bits / row.step_s / 1e6 if row.step_s else 0, burst_bytes=_BURST_BYTES)
-        if command := self._hub_command(row, folder):
-            self.start("hub", [*self._network.hub.enter, *command])
-            stack.callback(self.kill, "hub")
-            listeners = [*self._network.hub.enter, "ss", "-Hltn", f"sport = {PORT}"]
-            self.wait_until(lambda: subprocess.check_output(listeners), "the hub")
-        (folder / "began").touch()
-        self._carry_out(Event(0, _SITES, is_start=True), row, folder)
-        stack.callback(self._end, row, folder)
-        self.wait_until(lambda: all((folder / f"steps-{x}").exists() for x in _SITES), "the sites")
-        began, has_ended = time.monotonic(), threading.Event()
-        (folder / "began").write_text(str(began))
+        if row.system == plan.DDP:  # Its transfer must also make up for computing the gradient.
+            bits *= 1.5
+        self._network.shape(bits / row.step_s / 1e6, burst_bytes=_BURST_BYTES)
+        # An fsync would take a hundred times too long at this scale, so the files lie in memory.
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
+            folder = Path(name)
+            with ExitStack() as stack:
+                hubs = self._begin(stack, row, folder)
+                before = self._network.bytes_across()
+                delay = self._play(row, folder, hubs.events)
+                sent = int(np.subtract(self._network.bytes_across(), before).max())
+                if row.system in plan.OURS:
+                    hubs.kill_all()
+                else:
+                    blank.trainee.weights.copy_(self._result_of(faults.steadiest(row), folder))
+            figures = step_figures(row, folder) | {
+                "delay": round(delay, 1),
+                "load": round(os.getloadavg()[0], 1),
+                "bits": round(8 * sent / size / row.budget, 2),
+            }
+            if row.system in plan.OURS:
+                store = folder / f"store-{int(row.situation == plan.HUB_LOST)}"
+                load_published(blank.module, store)
+                figures |= _round_figures(Tape(store))
+        return {"loss": held_out_loss(row, self._data, blank.trainee.weights), **figures}
 
-        def preempt() -> None:
-            for event in plan.preemptions(row.system):
-                if has_ended.wait(began + event.time * row.step_s - time.monotonic()):
-                    return
-                self._carry_out(event, row, folder)
-
-        if row.situation == plan.PREEMPTED:
-            thread = threading.Thread(target=preempt)
-            thread.start()
-            stack.callback(thread.join)
-            stack.callback(has_ended.set)
-
-    def _end(self, row: Row, folder: Path) -> None:
-        self._carry_out(Event(0, _SITES, is_start=False), row, folder)
-        self.wait_until_idle(self._launchers)
-
-    def _hub_command(self, row: Row, folder: Path) -> list[object]:
-        if row.system in plan.DATA_PARALLEL:
-            return []
+    def _begin(self, stack: ExitStack, row: Row, folder: Path) -> Hubs:
+        """Starts the row's processes, and waits until all learners have joined."""
+        hubs, learners = Hubs(stack, self, self._network, row, folder), range(row.num_learners)
         if row.system in plan.OURS:
-            return [*SYNCHRONIZER, "serve", *synchronizer_flags(row, folder / "store")]
-        timeout_ms = round(1000 * plan.TIMEOUT * (row.step_s or 1))
-        return [
-            self._torchft / "bin/torchft_lighthouse",
-            *(f"--bind={HUB}:{PORT}", "--min_replicas=1", "--quorum_tick_ms=5"),
-            *(f"--join_timeout_ms={timeout_ms}", f"--heartbeat_timeout_ms={timeout_ms}"),
-        ]
+            hubs.start_synchronizers()
+        else:
+            hubs.start_lighthouse(self._torchft)
+        (folder / "began").touch()
+        stack.callback(self.wait_until_idle, self._launchers)
+        for learner in learners:
+            self._start_learner(row, folder, learner, ready_at=0)
+            stack.callback(self._order, row, learner, learner)
+        self.wait_until(lambda: all((folder / f"steps-{x}").exists() for x in learners), "learners")
+        return hubs
 
-    def _carry_out(self, event: Event, row: Row, folder: Path) -> None:
-        ready_at = event.time + plan.START_UP if event.time else 0
-        for site in event.sites:
-            job = Job(row, str(self._data), str(folder), site, len(event.sites), ready_at)
-            self._launchers[site].order(json.dumps(asdict(job)) if event.is_start else "")
+    def _play(self, row: Row, folder: Path, hub_events: Sequence[Event]) -> float:
+        """Starts the clock and causes the faults until the end. Returns the longest one's delay."""
+        events, delay = [*hub_events, (row.budget, self.check)], 0.0
+        for x in faults.outages(row):
+            restart = partial(self._start_learner, row, folder, x.learner, x.ready_at)
+            events += [(x.killed_at, partial(self._order, row, x.learner, x.learner))]
+            events += [(x.started_at, restart)]
+        (folder / "began").write_text(str(began := time.monotonic()))
+        for due, action in sorted(events, key=lambda x: x[0]):
+            if due <= row.budget:
+                time.sleep(max(began + due * row.step_s - time.monotonic(), 0))
+                self.check()
+                action()
+                delay = max(delay, (time.monotonic() - began) / row.step_s - due)
+        return delay
 
-    def _samples(self, folder: Path) -> Iterator[Sample]:
-        for number in itertools.count():
-            path = folder / f"sample-{number}"
-            self.wait_until(path.exists, "the first site's next steps")
-            self.check()
-            values = torch.from_numpy(np.fromfile(path, np.float32))
-            yield float(values[0]), values[1:]
+    def _start_learner(self, row: Row, folder: Path, learner: int, ready_at: float) -> None:
+        self._order(row, learner, asdict(Job(row, str(self._data), str(folder), learner, ready_at)))
+
+    def _order(self, row: Row, learner: int, order: object) -> None:
+        self._launchers[2 * learner // row.num_learners].order(json.dumps(order))
+
+    def _result_of(self, learner: int, folder: Path) -> Tensor:
+        path = folder / f"result-{learner}"
+        self.wait_until(path.exists, "the final model")
+        return torch.from_numpy(np.fromfile(path, np.float32))

@@ -1,31 +1,29 @@
-"""A site that is a `Learner`."""
+"""A `Learner` of this project."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.paper.fused_step import FusedTrainee
-from benchmarks.peers.job import PORT
-from benchmarks.peers.network import HUB
+from benchmarks.training.hubs import addresses_of
+from benchmarks.training.learner import Job, Member
+from benchmarks.training.model import Replica
 from benchmarks.training.plan import CHECKPOINT_PERIOD
-from benchmarks.training.site import Job, module_of
 from decoupled_diloco.security.credentials import Security
 from learner_client import Learner
 
 
-def join(job: Job, trainee: FusedTrainee) -> Callable[[int], None]:
+def join(job: Job, replica: Replica) -> Member:
     """See `train`."""
     learner = Learner(
-        module_of(job, trainee),
-        inner_state=trainee,
-        address=f"{HUB}:{PORT}",
-        learner_id=f"site-{job.site}",
+        replica.module,
+        inner_state=replica.trainee,
+        address=addresses_of(job.row),
+        learner_id=f"learner-{job.learner}",
         security=Security(insecure=True),
-        checkpoints=Path(job.folder, f"checkpoints-{job.site}"),
+        checkpoints=Path(job.folder, f"checkpoints-{job.learner}"),
         checkpoint_every_s=CHECKPOINT_PERIOD * job.row.step_s,
         environ={},
     )
     job.finish_start_up()
     learner.__enter__()
-    return lambda now: learner.step(num_tokens=trainee.step(now))
+    return Member(lambda now: learner.step(num_tokens=replica.trainee.step(now)))

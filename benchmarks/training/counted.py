@@ -1,0 +1,53 @@
+"""Runs without faults in one process, whose time is computed from their steps."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from benchmarks.paper.fused_step import FusedTrainee
+from benchmarks.training.model import Replica
+from benchmarks.training.outer import fragments_of, outer_optimizer
+from benchmarks.training.plan import ALONE, STREAMING, Row
+
+
+def train(row: Row, data: Path) -> Tensor:
+    """Returns the final weights of a rival, fp32 [n]."""
+    return _streaming(row, data) if row.system in STREAMING else _single_job(row, data)
+
+
+def _times(row: Row) -> list[int]:
+    return [int(x * row.pace(0)) for x in range(int(row.budget / row.pace(0)))]
+
+
+def _single_job(row: Row, data: Path) -> Tensor:
+    num_learners = row.num_learners // (2 if row.system == ALONE else 1)
+    trainee = FusedTrainee(row.setup(data, sum(map(row.batch, range(num_learners)))))
+    for now in _times(row):
+        trainee.step(now)
+    return trainee.weights
+
+
+@torch.no_grad()
+def _streaming(row: Row, data: Path) -> Tensor:
+    """Does the arithmetic of torchft's `DiLoCo`, which takes several times as long as processes."""
+    merged, *replicas = (Replica(row, data, x) for x in (0, *range(row.num_learners)))
+    shared, *local = (fragments_of(row, x.module) for x in (merged, *replicas))
+    optimizers = [outer_optimizer(row, x) for x in shared]
+    period = row.values["sync_every"] // row.num_fragments
+    for count, now in enumerate(_times(row)):
+        for replica in replicas:
+            replica.trainee.step(now)
+        index, steps_left = count // period % row.num_fragments, period - 1 - count % period
+        tensors = list(zip(shared[index], *(x[index] for x in local), strict=True))
+        if steps_left == row.values["delay"]:
+            for tensor, *copies in tensors:
+                tensor.grad = tensor - torch.stack(copies).mean(dim=0)
+        if steps_left == 0:
+            optimizers[index].step()
+            for tensor, *copies in tensors:
+                for copy in copies:
+                    copy.lerp_(tensor, 1 - row.values["alpha"])
+    return merged.trainee.weights

@@ -1,0 +1,48 @@
+"""Finds the budget with which this project ends at a rival's final loss.
+
+The rate decays over the budget, so no point in the middle of a run can stand for a shorter run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+SHARES: Final = (0.25, 0.35, 0.5, 0.7, 1.0, 1.4, 2.0)
+"""The budgets that this project may run, over the rivals' budget."""
+
+
+class Ratio(NamedTuple):
+    """A budget over the rival's. ``bound`` is "<" or ">" if the runs only bound it."""
+
+    value: float
+    bound: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.bound}{self.value:.2f}"
+
+
+def ratio_at(target: float, losses: Mapping[float, float]) -> Ratio:
+    """Interpolates final losses by the logarithm of their shares, and never extrapolates.
+
+    Where noise makes them cross the target twice, the longer budget counts.
+    """
+    points = sorted(losses.items(), reverse=True)
+    if not points[0][1] <= target:
+        return Ratio(points[0][0], ">")
+    for (longer, below), (shorter, above) in pairwise(points):
+        if not above <= target:
+            part = (target - below) / (above - below) if math.isfinite(above) else 0
+            return Ratio(longer * (shorter / longer) ** part)
+    return Ratio(points[-1][0], "<")
+
+
+def enclose(target: float, loss_of: Callable[[float], float]) -> None:
+    """Asks for the loss at the rivals' budget, and then at others until two enclose the target."""
+    is_ahead = loss_of(1.0) <= target
+    middle = SHARES.index(1.0)
+    for share in SHARES[middle - 1 :: -1] if is_ahead else SHARES[middle + 1 :]:
+        if (loss_of(share) <= target) != is_ahead:
+            return
