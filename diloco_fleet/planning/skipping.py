@@ -94,6 +94,8 @@ class _Reports:
         self._stream = itertools.chain.from_iterable(_batches(model, timelines))
         self._next = next(self._stream)
         self._own_s: dict[int, float] = {}
+        self._paces_s: dict[int, float] = {}
+        self._reported_at: dict[int, float] = {}
         self._median_s: float | None = None
 
     def take(self, now: Instant, until: Instant, enough: float | None = math.inf) -> Instant:
@@ -101,7 +103,7 @@ class _Reports:
 
         None stands for all learners that have stepped. One of them must be fresh. Returns the time.
         """
-        fresh, ready, pace = self._fresh, self._ready, self.pace
+        fresh, ready = self._fresh, self._ready
         at, rank = now
         while not fresh or len(ready) < (len(self._stepped) if enough is None else enough):
             if self._next > until:
@@ -113,16 +115,25 @@ class _Reports:
             self._stepped.add(rank)
             if own_s:
                 self._own_s[rank] = own_s
-                self._median_s = fleet_step_s(self._own_s.values())
-            if self._median_s != pace.step_s and self._median_s is not None:
-                pace.observe_step(self._median_s)
-            span = self._spans[rank]
-            self._planner.on_reported(span, self._own_s.get(rank), is_needed=self._is_needed)
-            self.planned[rank].append(span.planned)
+            self._plan(at, rank)
         return at, rank
+
+    def _plan(self, at: float, rank: int) -> None:
+        """Updates the pace and a learner's span with its report, as the roster and the core do."""
+        span, own_s = self._spans[rank], self._own_s.get(rank)
+        if own_s is not None and (pace_s := span.stalls.pace_s(own_s)) != self._paces_s.get(rank):
+            self._paces_s[rank] = pace_s
+            self._median_s = fleet_step_s(self._paces_s.values())
+        if self._median_s != self.pace.step_s and self._median_s is not None:
+            self.pace.observe_step(self._median_s)
+        last_s = at - self._reported_at.get(rank, at)
+        self._reported_at[rank] = at
+        self._planner.on_reported(span, own_s, last_s, is_needed=self._is_needed)
+        self.planned[rank].append(span.planned)
 
     def pull(self, global_step: int) -> None:
         """Pulls the learners that can serve a round, and keeps those that can serve the next."""
+        self._planner.on_round_pulled()
         for rank in self._ready - self._fresh:
             self.spanned[rank].append(global_step)
         spans = self._spans

@@ -103,6 +103,10 @@ class Pace:
             return 0.0
         return self.step_s * self.settings.sync_interval / self.num_fragments
 
+    def round_s(self) -> float:
+        """The planned time between two rounds, seconds. Each needs a new step."""
+        return max(self.opening_interval_s(), self.step_s or 0.0)
+
     def full_sync_s(self) -> float:
         """The planned time between two merges of a fragment, seconds."""
         return self.opening_interval_s() * self.num_fragments

@@ -25,6 +25,9 @@ from synchronizer_server.core.spans import Span
 _RATE_SMOOTHING: Final = 0.2
 _RECENT_LOSSES: Final = 15
 
+_THROUGHPUT_DECAY: Final = 1.0 - 1.0 / 50
+"""The throughput covers about 50 reports, so that it includes several pauses of a data loader."""
+
 MOST_STEPS_AHEAD: Final = 2**24
 """How far a reported local step may jump ahead and still be trusted.
 
@@ -65,11 +68,14 @@ class Learner:
         reported_at: when the last report of this stream came, seconds.
         intervals: durations of its last inner steps as seen here, seconds.
         step_s: their median; None before the first.
+        pace_s: the step time with which it counts for the fleet's pace; see `Stalls.pace_s`.
+        last_step_s: the newest interval; 0 after the first report of a stream.
         stepped: True once it has reported a step in this incarnation.
         known_global_steps: global step of the version it has applied, by fragment.
         loss: last reported training loss, nats per token.
         recent_losses: the last few of them.
-        tokens_per_second: moving average.
+        recent_tokens: the tokens of its recent reports, of which older ones count less.
+        recent_s: the time that those tokens took, seconds.
         transfer_s: usual time from a pull to the staged push, seconds; None before the first.
         reports_preparing: False if it is silent from a pull until the push's header.
         num_accepted: pushes accepted.
@@ -99,11 +105,14 @@ class Learner:
     reported_at: float | None = None
     intervals: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_STEPS))
     step_s: float | None = None
+    pace_s: float | None = None
+    last_step_s: float = 0.0
     stepped: bool = False
     known_global_steps: tuple[int, ...] = ()
     loss: float | None = None
     recent_losses: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_LOSSES))
-    tokens_per_second: float = 0.0
+    recent_tokens: float = 0.0
+    recent_s: float = 0.0
     transfer_s: float | None = None
     reports_preparing: bool = True
     num_accepted: int = 0
@@ -134,6 +143,14 @@ class Learner:
     def fresh(self) -> bool:
         """True if it has stepped since its last pull."""
         return self.local_step > self.asked_step and self.takes_part
+
+    @property
+    def tokens_per_second(self) -> float:
+        """Its recent throughput. Pauses count, also one that only its heartbeats show so far."""
+        if self.step_s is None:
+            return 0.0
+        silent_s = 0.0 if self.reported_at is None else self.last_seen_at - self.reported_at
+        return self.recent_tokens / (self.recent_s + max(silent_s - self.step_s, 0.0))
 
     def can_serve(self, global_step: int) -> bool:
         """Whether it has a step for this round: a new one, or one whose span includes the round."""
@@ -322,6 +339,7 @@ class Roster:
         self.move(learner, LearnerState.LIVE)
         learner.last_seen_at = now
         learner.reported_at = None
+        learner.last_step_s = 0.0
 
     def reported(self, learner: Learner, event: StepReported, now: float) -> StepReported | None:
         """Records a report. Returns it with any correction, or None if it is not newer.
@@ -342,16 +360,15 @@ class Roster:
             return None
         if learner.reported_at is not None:
             interval = max(now - learner.reported_at, 1e-9)
-            learner.intervals.append(interval / event.num_steps)
+            learner.last_step_s = interval / event.num_steps
+            learner.intervals.append(learner.last_step_s)
             recent = sorted(learner.intervals)
             middle = len(learner.intervals) // 2
-            if (step_s := (recent[middle] + recent[~middle]) / 2) != learner.step_s:
-                self._set_step(learner, step_s)
-            rate = event.num_tokens / interval
-            if learner.tokens_per_second == 0.0:
-                learner.tokens_per_second = rate
-            else:
-                learner.tokens_per_second += _RATE_SMOOTHING * (rate - learner.tokens_per_second)
+            learner.step_s = (recent[middle] + recent[~middle]) / 2
+            if (pace_s := learner.span.stalls.pace_s(learner.step_s)) != learner.pace_s:
+                self._set_pace(learner, pace_s)
+            learner.recent_tokens = _THROUGHPUT_DECAY * learner.recent_tokens + event.num_tokens
+            learner.recent_s = _THROUGHPUT_DECAY * learner.recent_s + interval
         learner.reported_at = now
         learner.stepped = True
         learner.local_step = event.local_step
@@ -365,13 +382,13 @@ class Roster:
             learner.recent_losses.append(event.loss)
         return event
 
-    def _set_step(self, learner: Learner, step_s: float) -> None:
+    def _set_pace(self, learner: Learner, pace_s: float) -> None:
         """Keeps the step times sorted. Sorting on every report would cost M^2 per step."""
         if self._taking_part is not None and self._steps_s is not None and learner.takes_part:
-            if learner.step_s is not None:
-                del self._steps_s[bisect.bisect_left(self._steps_s, learner.step_s)]
-            bisect.insort(self._steps_s, step_s)
-        learner.step_s = step_s
+            if learner.pace_s is not None:
+                del self._steps_s[bisect.bisect_left(self._steps_s, learner.pace_s)]
+            bisect.insort(self._steps_s, pace_s)
+        learner.pace_s = pace_s
 
     def expected(self) -> list[Learner]:
         """Learners that were live under the previous leader and have not rejoined yet."""
@@ -400,5 +417,5 @@ class Roster:
         """`fleet_step_s` of the learners that take part, seconds; None before any has one."""
         learners = self.taking_part()
         if self._steps_s is None:
-            self._steps_s = sorted([x.step_s for x in learners if x.step_s is not None])
+            self._steps_s = sorted([x.pace_s for x in learners if x.pace_s is not None])
         return sorted_fleet_step_s(self._steps_s, has_spans=has_spans)

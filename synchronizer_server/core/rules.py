@@ -35,6 +35,9 @@ class Rules:
     steps_span_rounds: bool = True
     """One step of a slower learner serves several rounds, and no longer stretches the pace."""
 
+    spans_cover_stalls: bool = True
+    """A span also covers a learner's recurring long steps, and not only its median step."""
+
     sites_share_recovery: bool = True
     """One learner of a relayed site recovers over its link, and then donates to the others."""
 

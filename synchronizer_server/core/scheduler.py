@@ -24,6 +24,7 @@ from synchronizer_server.core.events import PersistFailed, RoundMerged, RoundPer
 from synchronizer_server.core.pushes import PushHandler, dropped
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Pending, Round, RoundInput, RoundState
+from synchronizer_server.core.spans import SpanPlanner
 from synchronizer_server.core.state import CoreState
 
 
@@ -33,6 +34,7 @@ class Scheduler:
 
     state: CoreState
     pushes: PushHandler
+    spans: SpanPlanner
     _absent_at: int = 0
     _damper: Damper = field(init=False)
 
@@ -278,6 +280,7 @@ class Scheduler:
         round_.grace_ended_at = now
         if not round_.live:  # not when a round pulls for a second time
             round_.measured_h = self._measure_h(round_)
+            self.spans.on_round_pulled()
         self._pull(round_, candidates, now, spared)
 
     def _ask_more(self, round_: Round, now: float) -> None:

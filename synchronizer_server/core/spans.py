@@ -3,6 +3,9 @@
 A round's update overwrites the work of each learner that the round left out. A slower learner
 therefore copies more fragments at the end of a step, and the following rounds pull these copies
 while it computes the next step. The number of rounds that a step serves is its *span*.
+
+A learner copies before it knows how long its next step will take. The span therefore covers its
+long steps too, if they recur, as with a data loader that stalls or with batches of mixed length.
 """
 
 from __future__ import annotations
@@ -23,6 +26,11 @@ _SLOWER_IF_NEEDED: Final = 1.15
 _REMEMBERED_REPORTS: Final = 20
 _LAPS_BEHIND: Final = 2
 
+_STALL_MEMORY: Final = 64
+"""The number of reports for which a stall counts."""
+
+_AVERAGED_STEPS: Final = 32
+
 
 def longest_span(num_fragments: int, *, is_needed: bool = False) -> int:
     """The most rounds that one step serves, which bounds the copies that a learner holds.
@@ -38,9 +46,44 @@ def span_of(step_s: float, pace: Pace, *, is_needed: bool = False) -> int:
     """The span for a learner whose steps take ``step_s`` seconds; 1 unless it is slower."""
     if pace.step_s is None or step_s <= (_SLOWER_IF_NEEDED if is_needed else SLOWER) * pace.step_s:
         return 1
-    round_s = max(pace.opening_interval_s(), pace.step_s)
     longest = longest_span(pace.num_fragments, is_needed=is_needed)
-    return min(math.ceil(_MARGIN * step_s / round_s), longest)
+    return min(math.ceil(_MARGIN * step_s / pace.round_s()), longest)
+
+
+@dataclass(slots=True)
+class Stalls:
+    """A learner's recent *stalls*: unusually long steps, during which several rounds pulled.
+
+    Attributes:
+        recurring_s: the second longest, seconds, so that a single pause costs no copies; else 0.
+        mean_step_s: the moving average of all its steps, seconds.
+    """
+
+    recurring_s: float = 0.0
+    mean_step_s: float = 0.0
+    _recent: deque[tuple[int, float]] = field(default_factory=deque)
+    _num_steps: int = 0
+
+    def on_step(self, step_s: float, *, is_stall: bool) -> None:
+        """Takes the duration of a step, seconds."""
+        self._num_steps += 1
+        self.mean_step_s += (step_s - self.mean_step_s) / min(self._num_steps, _AVERAGED_STEPS)
+        recent = self._recent
+        if is_stall:
+            recent.append((self._num_steps + _STALL_MEMORY, step_s))
+        if recent and recent[0][0] == self._num_steps:
+            recent.popleft()
+        elif not is_stall:
+            return
+        self.recurring_s = sorted(x for _, x in recent)[-2] if len(recent) > 1 else 0.0
+
+    def pace_s(self, median_s: float) -> float:
+        """The step time with which the learner counts for the fleet's pace, seconds.
+
+        Rounds do not wait during a span. At the pace of a median that leaves out recurring stalls,
+        a sync would therefore hold far fewer than H steps.
+        """
+        return max(median_s, self.mean_step_s) if self.recurring_s else median_s
 
 
 @dataclass(slots=True)
@@ -52,12 +95,16 @@ class Span:
         copied: the rounds that its last reported step can serve.
         remaining: global steps of the further rounds that its last pulled step serves.
         laps: the lap of each of its recent reports; see `SpanPlanner`.
+        stalls: its long steps.
+        num_rounds: the rounds that had pulled when it last reported.
     """
 
     planned: int = 1
     copied: int = 1
     remaining: range = range(0)
     laps: deque[int] = field(default_factory=lambda: deque(maxlen=_REMEMBERED_REPORTS))
+    stalls: Stalls = field(default_factory=Stalls)
+    num_rounds: int = 0
 
     def extend(self, due: tuple[int, ...], num_fragments: int) -> tuple[int, ...]:
         """Returns the fleet's due fragments, and one more for each further round of the span."""
@@ -81,19 +128,28 @@ class SpanPlanner:
 
     Step times alone are noisy, so a learner must also have been lapped. A *lap* ends when some
     learner reports for the second time in it. Learners that take turns are never lapped, so the
-    rounds of a fleet that steps together do not depend on its timing.
+    rounds of a fleet that steps together do not depend on its timing. Likewise, a long step is a
+    stall only if rounds went on during it, and not if they waited or the whole fleet paused.
     """
 
     def __init__(self, pace: Pace) -> None:
         self._pace = pace
         self._lap = 0
+        self._num_rounds = 0
 
-    def on_reported(self, span: Span, step_s: float | None, *, is_needed: bool) -> None:
+    def on_round_pulled(self) -> None:
+        """Counts a round that has pulled the learners that could serve it."""
+        self._num_rounds += 1
+
+    def on_reported(
+        self, span: Span, step_s: float | None, last_s: float, *, is_needed: bool
+    ) -> None:
         """Updates a learner's span.
 
         Args:
             span: that of the learner that has reported.
             step_s: its usual step time, seconds; None if that is unknown.
+            last_s: the time of the reported step, seconds; 0 if that is unknown.
             is_needed: whether the quorum needs every learner.
         """
         laps = span.laps
@@ -101,9 +157,13 @@ class SpanPlanner:
             self._lap += 1
         laps.append(self._lap)
         num_missed = self._lap - laps[0] + 1 - len(laps)
-        if step_s is None or num_missed < _LAPS_BEHIND:
-            span.planned = span.copied = 1
-            return
-        planned = span_of(step_s, self._pace, is_needed=is_needed)
+        usual_s = 0.0 if step_s is None or num_missed < _LAPS_BEHIND else step_s
+        if step_s is not None and last_s:
+            is_stall = last_s > _MARGIN * step_s and self._num_rounds > span.num_rounds + 1
+            # A pause counts only as far as a span can cover it, so that it cannot drag the pace.
+            most_s = longest_span(self._pace.num_fragments) * max(step_s, self._pace.round_s())
+            span.stalls.on_step(min(last_s, most_s), is_stall=is_stall)
+        span.num_rounds = self._num_rounds
+        planned = span_of(max(usual_s, span.stalls.recurring_s), self._pace, is_needed=is_needed)
         span.copied = min(span.planned, planned)  # This step was copied under the earlier plan.
         span.planned = planned

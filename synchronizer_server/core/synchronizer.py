@@ -53,8 +53,8 @@ class SynchronizerCore:
             settings, term=term, num_fragments=num_fragments, restored=restored, now=now
         )
         self._pushes = PushHandler(self.state)
-        self._scheduler = Scheduler(self.state, self._pushes)
         self._spans = SpanPlanner(self.state.pace)
+        self._scheduler = Scheduler(self.state, self._pushes, self._spans)
         self._seeding = Seeding(self.state)
         self.snapshots = Snapshots(self.state)
         self._data = DataDispatcher(self.state)
@@ -326,7 +326,8 @@ class SynchronizerCore:
             self.next_deadline = min(self.next_deadline, self._wait_log.first_news_at(now))
         if has_spans:
             is_needed = self.state.needs_every_learner
-            self._spans.on_reported(learner.span, learner.step_s, is_needed=is_needed)
+            last_s = learner.last_step_s if self.state.rules.spans_cover_stalls else 0.0
+            self._spans.on_reported(learner.span, learner.step_s, last_s, is_needed=is_needed)
 
     def _on_drained(self, event: ev.LearnerDrained) -> None:
         learner = self.state.roster.find(event.learner_id)

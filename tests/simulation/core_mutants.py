@@ -34,7 +34,7 @@ FIRST_TESTS = {
     ),
     "spans": (
         "a_span_never_runs_out", "spans_alone_start_a_round", "a_failed_step_serves_on",
-        "timing_alone_gives_a_span", "a_span_precedes_its_copies",
+        "timing_alone_gives_a_span", "a_span_precedes_its_copies", "one_pause_gives_a_span",
     ),
     "commit": ("commit_in_any_order", "publish_before_persist", "a_failed_persist_is_not_retried"),
     "rounds": ("two_rounds_collect", "rounds_are_not_paced"),
@@ -83,6 +83,7 @@ MUTANTS = (
     Mutant("spans_alone_start_a_round", "scheduler", "any(x.fresh for x in candidates)", "True"),
     Mutant("a_failed_step_serves_on", "scheduler", "learner.span.end()", "pass"),
     Mutant("timing_alone_gives_a_span", "spans", " or num_missed < _LAPS_BEHIND", ""),
+    Mutant("one_pause_gives_a_span", "spans", "[-2] if len(recent) > 1", "[-1] if recent"),
     Mutant("a_span_precedes_its_copies", "spans", "min(span.planned, planned)", "planned"),
     Mutant("lost_learner_stays_pending", "synchronizer",
            "        self._pushes.drop_learner(learner.learner_id, Reason.LEARNER_GONE, message)\n",

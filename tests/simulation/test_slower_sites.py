@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from decoupled_diloco.recipes import RECIPES
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.decisions import CONTRIBUTION_COLUMNS
 from diloco_fleet.planning.exact import Hub, SimulatedLearner
@@ -15,17 +16,24 @@ from diloco_fleet.planning.kernel import Kernel
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.ranks import Hosts, size_rank
 from diloco_fleet.planning.simulate import make_timelines
+from diloco_fleet.planning.timeline import on_grid
+from synchronizer_server.core.health.shares import Cause, ShareJudge
 from synchronizer_server.core.rules import Rules
 
 EQUAL = FleetModel(mtbi=math.inf, duration=400.0, params=1e9, step_jitter=0.03)
 UNEQUAL = replace(EQUAL, stragglers=1, slowdown=3.0)
 RUN = RunSettings(num_learners=2)
+FAST = replace(RUN, recipe="fast", **RECIPES["fast"])
 
 
-def play(model, run, **rules):
+def play(model, run, steps=(), **rules):
+    """``steps`` replaces the first learners' step times. Each list is in steps, and repeats."""
     hub = Hub(Kernel(), model, run, None)
     hub.core.state.rules = Rules(**rules)
     for index, timeline in enumerate(make_timelines(model, run.num_learners)):
+        if index < len(steps):
+            ends = np.resize(steps[index], len(timeline.ends)).cumsum() * model.step
+            timeline = replace(timeline, ends=on_grid(ends + timeline.ends[0]))  # noqa: PLW2901
         hub.learners[f"learner-{index}"] = SimulatedLearner(hub, index, timeline)
     hub.kernel.run(model.duration)
     return hub
@@ -58,6 +66,37 @@ def test_a_site_with_a_third_of_the_speed_loses_only_the_step_of_each_update(cha
     )
     num_syncs = hub.core.state.committed / run.num_fragments
     assert fast.num_steps / num_syncs == pytest.approx(run.sync_interval, rel=0.05)
+
+
+@pytest.mark.parametrize("run", [RUN, FAST], ids=["classic", "fast"])
+def test_a_site_whose_loader_stalls_loses_as_little_as_an_evenly_slow_one(run):
+    stalling, even = (play(EQUAL, run, [x]).learners["learner-0"] for x in ([1, 1, 1, 5], [2]))
+    share = merged_shares(stalling, run.num_fragments).mean()
+    assert share >= 0.97 * merged_shares(even, run.num_fragments).mean()
+    assert share >= 0.8
+
+
+@pytest.mark.parametrize("run", [RUN, FAST], ids=["classic", "fast"])
+def test_sites_with_batches_of_mixed_length_keep_their_work_and_their_sync_interval(run):
+    hub = play(EQUAL, run, np.random.default_rng(0).choice([0.5, 0.5, 2.0], (2, 400)))
+    num_syncs = hub.core.state.committed / run.num_fragments
+    for learner in hub.learners.values():
+        assert merged_shares(learner, run.num_fragments).mean() >= 1 - 1.5 / run.sync_interval
+        assert learner.num_steps / num_syncs == pytest.approx(run.sync_interval, rel=0.1)
+
+
+def test_pauses_that_outlast_any_span_are_named_as_the_cause_of_lost_work(monkeypatch):
+    warnings, judges, publish = {}, {}, Hub._publish
+
+    def judge(hub, effect):
+        own = judges.setdefault(hub.term, ShareJudge(hub.core.state))
+        warnings.update(own.on_published(effect.summary))
+        publish(hub, effect)
+
+    monkeypatch.setattr(Hub, "_publish", judge)
+    play(replace(EQUAL, duration=800.0), RUN, [[1] * 9 + [31]])
+    assert list(warnings) == ["learner-0"]
+    assert Cause.UNEVEN_STEPS in warnings["learner-0"]
 
 
 @pytest.mark.parametrize("quorum", [1, 4])

@@ -45,6 +45,11 @@ class Cause(StrEnum):
         "Rounds go without it, because it has no new step when they pull. Raise sync_interval, "
         "keep grace on, or give it a smaller batch"
     )
+    UNEVEN_STEPS = (
+        "Rounds go without it, because it keeps waiting between steps, or some of its steps take "
+        "far longer than the others. Speed up its data loader or whatever else it waits for, even "
+        "out its batches, or raise sync_interval"
+    )
     REFUSED = (
         "Its pushes are refused, or it is in quarantine; `diloco status` gives the reason. Repair "
         "the learner, or drain it"
@@ -114,8 +119,13 @@ class ShareJudge:
             is_for_link = _CAUSES.get(learner.last_reason) is Cause.SLOW_LINK
             return Cause.SLOW_LINK if is_for_link else Cause.REFUSED
         if reason is not None:
-            return _CAUSES.get(reason, Cause.REFUSED)
-        return Cause.SLOW_LINK if learner.learner_id in self._state.links.slow else Cause.SLOW_STEPS
+            cause = _CAUSES.get(reason, Cause.REFUSED)
+        elif learner.learner_id in self._state.links.slow:
+            cause = Cause.SLOW_LINK
+        else:
+            cause = Cause.SLOW_STEPS
+        is_uneven = cause is Cause.SLOW_STEPS and learner.span.stalls.recurring_s > 0.0
+        return Cause.UNEVEN_STEPS if is_uneven else cause
 
     def _begin_period(self) -> None:
         self._num_rounds = 0

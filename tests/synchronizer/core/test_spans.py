@@ -96,6 +96,47 @@ def test_a_learner_that_has_caught_up_copies_no_more_than_the_others():
     assert pair.span.extend((1, 2), 24) == (1, 2)
 
 
+def pause(pair, stepping=("fast",)):
+    """Lets "slow" take four steps, and then none for the time of four."""
+    return pair.run(4) + pair.run(4, stepping)
+
+
+def test_a_span_covers_stalls_only_while_they_recur():
+    pair = settled(1)
+    pause(pair)
+    pair.run(1)
+    assert pair.span.planned == 1
+    pause(pair)
+    assert pause(pair) == [2] * 8
+    assert pair.run(24, stepping=["fast"]).count(2) == 2
+    pair.run(66)
+    assert pair.span.planned == 1
+
+
+def test_stalls_get_no_span_on_the_tapes_of_earlier_releases():
+    pair = settled(1)
+    pair.core.state.rules = Rules(spans_cover_stalls=False)
+    assert all(1 in pause(pair) for _ in range(4))
+
+
+@pytest.mark.parametrize(("quorum", "stepping"), [(1, []), (2, ["fast"])])
+def test_pauses_that_no_round_passes_by_get_no_span(quorum, stepping):
+    pair = settled(1, quorum=quorum)
+    for _ in range(4):
+        assert set(pause(pair, stepping)) == {2}
+    assert [x.span.planned for x in pair.core.state.roster] == [1, 1]
+
+
+def test_the_throughput_counts_the_time_of_pauses():
+    pair = settled(1)
+    fast, slow = map(pair.core.state.roster.find, ("fast", "slow"))
+    for _ in range(16):
+        pause(pair)
+    assert slow.tokens_per_second == pytest.approx(fast.tokens_per_second / 2, rel=0.1)
+    pair.run(100, stepping=["fast"])
+    assert 0 < slow.tokens_per_second < fast.tokens_per_second / 4
+
+
 def test_learners_that_take_turns_get_no_span_whatever_their_timing():
     pair = Pair(quorum=2)
     for turn in range(12):
