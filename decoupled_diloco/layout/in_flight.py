@@ -25,17 +25,28 @@ def most_on_device() -> int:
     return MAX_OUTWARD + MAX_INWARD
 
 
-def most_pinned(overlap: int, span: int = 1) -> int:
+def most_pinned(overlap: int, span: int = 1, *, keeps_steps: bool = False) -> int:
     """Returns the most fp32 fragments that a learner keeps in pinned memory.
 
     Args:
         overlap: tau.
         span: the rounds that one step serves; 1 unless the learner is slower than the fleet.
+        keeps_steps: whether it keeps its delayed steps. An update then brings a pushed copy.
     """
     due = overlap + span
     uploading = max(due, MAX_STAGED)
     being_made = 1
-    return due + most_pushes(overlap) + MAX_STAGED + uploading + being_made
+    inward = (MAX_STAGED + uploading) * (2 if keeps_steps else 1)
+    return due + most_pushes(overlap) + inward + being_made
+
+
+def most_retained(overlap: int, span: int = 1) -> int:
+    """Returns the most pushed fp32 copies that wait for their updates in a learner's host memory.
+
+    They cover the rounds that one step can serve, and those still in flight from the step before.
+    Beyond this, an update overwrites the delayed steps. See `most_pinned` for the arguments.
+    """
+    return 2 * overlap + span
 
 
 def most_pushes(overlap: int) -> int:

@@ -220,22 +220,28 @@ class Apply(_message.Message):
     FRAGMENT_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     GLOBAL_STEP_FIELD_NUMBER: _builtins.int
+    PUSHED_STEP_FIELD_NUMBER: _builtins.int
     fragment: _builtins.int
     """The fragment."""
     term: _builtins.int
     """Term that published it."""
     global_step: _builtins.int
     """Global step that made it; 0 is the seed."""
+    pushed_step: _builtins.int
+    """If not 0, the fragment became (now - pushed) + published, where pushed is the copy of this
+    local step. Otherwise it was overwritten.
+    """
     def __init__(
         self,
         *,
         fragment: _builtins.int = ...,
         term: _builtins.int = ...,
         global_step: _builtins.int = ...,
+        pushed_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "global_step", b"global_step", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fragment", b"fragment", "global_step", b"global_step", "pushed_step", b"pushed_step", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

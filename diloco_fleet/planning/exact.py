@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
 from diloco_fleet.planning.kernel import Kernel
@@ -18,6 +19,7 @@ from diloco_fleet.planning.model import INNER_STATE_BITS, PARAMETER_BITS, FleetM
 from diloco_fleet.planning.outages import episodes
 from diloco_fleet.planning.timeline import Span, Timeline, source
 from learner_client.core.learner_core import AnswerPush, LearnerCore, PullRequest, Stamp
+from learner_client.core.retention import Retention
 from learner_client.core.retry import RECOVERY_ATTEMPTS
 from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
@@ -229,9 +231,9 @@ class SimulatedLearner:
     __slots__ = (
         "_bulk_down", "_bulk_up", "_connection", "_copied", "_down", "_ends", "_ends_at", "_hub",
         "_is_beating", "_is_connected", "_is_training", "_kernel", "_push_s", "_pushes",
-        "_reports_at", "_samples", "_silence_s", "_staleness", "_to_leader", "_up", "_update_s",
-        "_updates", "contributions", "core", "incarnation", "index", "learner_id", "num_steps",
-        "recovery", "schedules", "training",
+        "_reports_at", "_retained", "_samples", "_silence_s", "_staleness", "_to_leader", "_up",
+        "_update_s", "_updates", "contributions", "core", "incarnation", "index", "learner_id",
+        "num_steps", "recovery", "schedules", "training",
     )  # fmt: skip
 
     def __init__(self, hub: Hub, index: int, timeline: Timeline) -> None:
@@ -256,6 +258,7 @@ class SimulatedLearner:
         self._updates: deque[tuple[float, int, Version]] = deque()
         self._copied: tuple[int, ...] = ()
         self._pushes: dict[int, Stamp] = {}
+        self._retained: Retention[Stamp] = Retention()
         self._staleness: dict[int, int] = {}
         self._connection = 0
         self._ends_at, self._reports_at = -math.inf, math.inf
@@ -324,7 +327,7 @@ class SimulatedLearner:
         )
         self.core.joined(term=hub.term, local_step=0, global_step=hub.core.state.committed)
         self._updates.clear()
-        self._is_training, self._copied = True, ()
+        self._is_training, self._copied, self._retained = True, (), Retention()
         self.training.append((now, self._ends_at))
         if hub.tape is not None:
             gives = None if donor is None else (donor.learner_id, donor.core.local_step)
@@ -372,9 +375,12 @@ class SimulatedLearner:
             core.due.scheduled(*newest)
         while updates and updates[0][0] <= now:
             _, fragment, version = updates.popleft()
-            core.applied(fragment, version)
+            pushed = self._retained.merged_into(fragment, version)
+            self._retained.drop(fragment)
+            core.applied(fragment, version, pushed)
             if tape is not None:
-                tape.applied(self.learner_id, core.local_step, fragment, version)
+                pushed_step = 0 if pushed is None else pushed.local_step
+                tape.applied(self.learner_id, core.local_step, fragment, version, pushed_step)
         self._copied = core.due.now()
         core.report(num_tokens=num_tokens, loss=None, step_s=0.0, overhead_s=0.0)
         if self._is_connected and (report := core.take_report()) is not None:
@@ -408,7 +414,10 @@ class SimulatedLearner:
 
     def accept(self, key: ev.PushKey) -> None:
         """Records that the synchronizer accepted a push."""
-        self.core.accepted(self._pushes.pop(key.global_step))
+        stamp = self._pushes.pop(key.global_step)
+        self.core.accepted(stamp)
+        term = self.core.term
+        self._retained.on_accepted(key.fragment, stamp, term=term, global_step=key.global_step)
 
     def drop(self, key: ev.PushKey) -> None:
         """Cancels a rejected push. If no other push is in flight, the link is free at once."""
@@ -441,6 +450,10 @@ class SimulatedLearner:
             )
             return
         stamp = self._pushes[step] = answer.stamp
+        if (run := self._hub.run).keeps_delayed_steps:
+            self._retained.drop(fragment)
+            if len(self._retained) < most_retained(run.overlap, core.due.span):
+                self._retained.add(fragment, stamp, term=pull.term, global_step=step)
         self._staleness[step] = step - core.global_step
         key = ev.PushKey(name, incarnation, step, fragment)
         counters = answer.counters

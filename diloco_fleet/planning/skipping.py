@@ -21,6 +21,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import ArrayLike, NDArray
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.decisions import Merging, tally
 from diloco_fleet.planning.link import MESSAGE, STEP, TIMER, Pipe
@@ -257,8 +258,11 @@ class _Rounds:
 
     def _has_copy(
         self, index: int, timeline: Timeline, global_steps: Integers, copied_at: Floats
-    ) -> NDArray[np.bool_]:
-        """Whether the schedule that a learner knew at each of these times included that round."""
+    ) -> tuple[NDArray[np.bool_], Integers]:
+        """Whether the schedule that a learner knew at each of these times included that round.
+
+        It also returns the least span that the schedule had.
+        """
         sent_by = copied_at - self._latency_s
         num_opened = np.searchsorted(self._opened, sent_by, side="right").clip(min=1)
         schedules = np.sort(np.concatenate([[-math.inf], self._opened, self.published]))
@@ -273,7 +277,40 @@ class _Rounds:
         may_have_copy = ahead < self._run.overlap + np.maximum(before, after)
         may_have_copy |= ahead >= self._run.num_fragments
         _require(has_copy == may_have_copy, "a pull may find no copy")
-        return np.asarray(has_copy)
+        return np.asarray(has_copy), np.minimum(before, after).astype(np.int64)
+
+    def _previous_pushes(
+        self,
+        rounds: Integers,
+        local_step: Integers,
+        has_copy: NDArray[np.bool_],
+        has_trained: NDArray[np.bool_],
+    ) -> Integers:
+        """Returns the local step of the push into each pulled round's base, or 0 without one.
+
+        A learner that keeps its delayed steps has work for a round if it has trained since the
+        update, or if it has pushed into the fragment's previous round.
+        """
+        period = self._run.num_fragments
+        num_syncs = len(self._asked) // period + 2
+        steps = np.zeros((2, num_syncs * period), dtype=np.int64)
+        steps[:, rounds + period] = local_step * has_copy, has_copy & has_trained
+        copied, begins = steps.reshape(2, num_syncs, period)
+        sync = np.arange(num_syncs)[:, None]
+        last_begin = np.maximum.accumulate(sync * (begins > 0))
+        last_gap = np.maximum.accumulate(sync * (copied == 0))
+        return np.asarray((copied * (last_begin > last_gap)).ravel()[rounds])
+
+    def _check_retention(
+        self, ends: Floats, rounds: Integers, local_step: Integers, spans: Integers
+    ) -> None:
+        """Requires that a learner has room to retain each of these pushes until its update."""
+        run = self._run
+        applied_at = np.searchsorted(ends, self._delivered[rounds]) + 1
+        num_retained = np.arange(len(rounds)) - np.searchsorted(applied_at, local_step, "right")
+        # A schedule without a collecting round shows a learner one round less.
+        further = (np.minimum(spans - 1, run.num_fragments - run.overlap) - 1).clip(min=0)
+        _require(num_retained < most_retained(run.overlap) + further, "steps may be overwritten")
 
     def _pushes(self, index: int, timeline: Timeline) -> Integers:
         model, run, ends = self._model, self._run, timeline.ends
@@ -290,10 +327,16 @@ class _Rounds:
         _require(2 * timeline.samples[0] >= model.batch_size, "counters may be cut")
         tokens = np.append(0, np.cumsum(timeline.samples, dtype=np.int64)) * model.sequence_length
         known = np.searchsorted(self._delivered, copied_at, side="right")
-        is_ready = local_step > applied_at
-        is_ready &= self._has_copy(index, timeline, rounds + 1, copied_at)
+        has_copy, spans = self._has_copy(index, timeline, rounds + 1, copied_at)
+        origin = applied_at
+        if run.keeps_delayed_steps:
+            pushed_at = self._previous_pushes(rounds, local_step, has_copy, local_step > origin)
+            origin = np.where(pushed_at > 0, pushed_at, origin)
+        is_ready = has_copy & (local_step > origin)
+        if run.keeps_delayed_steps:
+            self._check_retention(ends, rounds[is_ready], local_step[is_ready], spans[is_ready])
         self.dropped[Reason.NOT_READY.value] += int(np.sum(rounds[~is_ready] < self.num_published))
-        counters = (local_step - applied_at, tokens[local_step] - tokens[applied_at])
+        counters = (local_step - origin, tokens[local_step] - tokens[origin])
         _require(counters[1] <= MAX_TOKENS, "a push claims too many tokens")
         columns = (rounds + 1, base, local_step, *counters, rounds + 1 - known)
         return np.stack([column[is_ready] for column in columns], axis=1)

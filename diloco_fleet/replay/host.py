@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import torch
 
 from decoupled_diloco.layout import Layout
-from decoupled_diloco.v1.trace_pb2 import TraceEntry
+from decoupled_diloco.v1.trace_pb2 import Apply, TraceEntry
 from diloco_fleet.replay.script import Copy, Kind, Train
 from diloco_fleet.replay.traces import ProcessId
 from learner_client.checkpoint.outline import Tensors
 from learner_client.model.inner_state import InnerState
-from learner_client.model.parameters import Parameters
+from learner_client.model.parameters import Parameters, write_keeping_steps
 from learner_client.sync.carrier import outer_gradient
 
 VECTOR: Final = "vector"
@@ -86,6 +86,8 @@ class _Process:
     trainee: Trainee
     threads: int
     bases: list[torch.Tensor]
+    pushed: dict[int, dict[int, torch.Tensor]] = field(default_factory=dict)
+    """By fragment and local step, the copies that were pushed since the fragment's last update."""
 
 
 class LocalHost:
@@ -104,15 +106,22 @@ class LocalHost:
         if kind == "begin":
             self._processes[process_id] = self._begin(entry, brought)
         process, fragments = self._processes[process_id], self._layout.fragments
-        write = process.trainee.parameters.write_fragment
         if kind == "apply":
-            process.bases[entry.apply.fragment] = brought[VECTOR]
-            write(fragments[entry.apply.fragment], brought[VECTOR])
+            self._apply(process, entry.apply, brought[VECTOR])
         elif kind == "discard":
             for fragment, base in zip(fragments, process.bases, strict=True):
-                write(fragment, base)
+                process.trainee.parameters.write_fragment(fragment, base)
         else:
             process.trainee.follow(entry)
+
+    def _apply(self, process: _Process, apply: Apply, published: torch.Tensor) -> None:
+        parameters, fragment = process.trainee.parameters, self._layout.fragments[apply.fragment]
+        pushed = process.pushed.pop(apply.fragment, {})
+        process.bases[apply.fragment] = published
+        if apply.pushed_step:
+            write_keeping_steps(parameters, fragment, published, pushed[apply.pushed_step])
+        else:
+            parameters.write_fragment(fragment, published)
 
     def _begin(self, entry: TraceEntry, state: Tensors) -> _Process:
         trainee, bases = self._trainer(), []
@@ -141,7 +150,9 @@ class LocalHost:
         if copy.kind is Kind.PUSH:
             p = copy.number
             base = parameters.local_view_of(layout.fragments[p], process.bases[p])
-            vector = outer_gradient(base, vector_of(parameters, layout, p))
+            local = vector_of(parameters, layout, p)
+            process.pushed.setdefault(p, {})[copy.local_step] = local
+            vector = outer_gradient(base, local)
             self._copies[copy] = {VECTOR: torch.from_numpy(vector.dense())}
             return
         state = {_INNER + k: v for k, v in process.trainee.inner_state.capture().items()}

@@ -46,12 +46,14 @@ class Copy(NamedTuple):
 
     Attributes:
         number: for a push, its fragment; for a whole state, the number of earlier trace entries.
+        after: for a push that follows an update at its own step, the trace entries up to that one.
     """
 
     process_id: ProcessId
     kind: Kind
     local_step: int
     number: int = 0
+    after: int = 0
 
 
 class Train(NamedTuple):
@@ -132,6 +134,7 @@ class _Place:
     Attributes:
         due: copies still to make, in reverse order.
         held: version applied of each fragment.
+        pushed: by fragment, the local steps of the pushes that were copied since its last update.
         newest: highest (term, global step) applied: the clock of its learning rate.
     """
 
@@ -140,6 +143,7 @@ class _Place:
     held: list[Name]
     newest: tuple[int, int]
     num_entries: int = 1
+    pushed: dict[int, set[int]] = field(default_factory=dict)
 
 
 def script_of(tape: Iterable[TapeRecord], until: int | None = None) -> Script:
@@ -161,10 +165,14 @@ def script_of(tape: Iterable[TapeRecord], until: int | None = None) -> Script:
     return replace(_Writer(records, put_together(stretches)).write(), is_closed=is_closed)
 
 
-def _push_of(round_: TapeRound, item: TapeContribution) -> Copy:
-    return Copy(
-        ProcessId(item.learner_id, item.process), Kind.PUSH, item.local_step, round_.fragment
-    )
+def _keeping_updates(traces: dict[ProcessId, Known]) -> dict[tuple[ProcessId, int, Name], int]:
+    """Returns the entries up to each update that kept steps, by process, local step and version."""
+    return {
+        (process_id, x.local_step, Name(x.apply.fragment, x.apply.term, x.apply.global_step)): count
+        for process_id, known in traces.items()
+        for count, x in enumerate(known.entries, start=1)
+        if x.apply.pushed_step
+    }
 
 
 def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
@@ -180,8 +188,8 @@ def _origin_of(process_id: ProcessId, begin: Begin) -> Copy | None:
 
 
 def _moment(copy: Copy) -> tuple[int, int]:
-    """Sort key of a copy. Entries at the same step do not affect a push or inner state."""
-    return copy.local_step, copy.number if copy.kind is Kind.WHOLE else 0
+    """Sort key of a copy. Other entries at the same step do not affect a push or inner state."""
+    return copy.local_step, copy.number if copy.kind is Kind.WHOLE else copy.after
 
 
 class _Writer:
@@ -193,7 +201,8 @@ class _Writer:
         self._held_at: dict[Copy, list[Name]] = {}
         self._origins: dict[ProcessId, Copy] = {}
         self._wanted: defaultdict[ProcessId, set[Copy]] = defaultdict(set)
-        copies = [_push_of(x.round, item) for x in records for item in x.round.contributions]
+        self._keeping = _keeping_updates(traces)
+        copies = [self._push_of(x.round, item) for x in records for item in x.round.contributions]
         while copies:
             copy = copies.pop()
             process_id = copy.process_id
@@ -220,6 +229,12 @@ class _Writer:
         if not self._script.final:
             raise self._refusal("the run has no parameters yet")
         return self._script
+
+    def _push_of(self, round_: TapeRound, item: TapeContribution) -> Copy:
+        process_id = ProcessId(item.learner_id, item.process)
+        base = name_of(round_.fragment, item.base_term, item.base_step)
+        after = self._keeping.get((process_id, item.local_step, base), 0)
+        return Copy(process_id, Kind.PUSH, item.local_step, round_.fragment, after)
 
     def _refusal(self, why: str) -> DilocoError:
         step, advice = self._script.global_step, "give the tapes of all synchronizers of the run"
@@ -262,7 +277,8 @@ class _Writer:
         elif not round_.contributions:
             raise self._refusal(f"{by} has no contribution")
         for item in round_.contributions:
-            copy, base = _push_of(round_, item), name_of(fragment, item.base_term, item.base_step)
+            copy = self._push_of(round_, item)
+            base = name_of(fragment, item.base_term, item.base_step)
             self._provide(copy)
             if self._held_at[copy] != [base] or not 0 <= item.weight < float("inf"):
                 raise self._refusal(f"the push of {copy.process_id} in {by} contradicts its trace")
@@ -317,6 +333,8 @@ class _Writer:
         self._train(process_id, place, copy.local_step)
         self._script.actions.append(copy)
         is_push = copy.kind is Kind.PUSH
+        if is_push:
+            place.pushed.setdefault(copy.number, set()).add(copy.local_step)
         self._held_at[copy] = (
             place.held[copy.number : copy.number + 1] if is_push else place.held[:]
         )
@@ -338,6 +356,11 @@ class _Writer:
             name = self._made(
                 name_of(applied.fragment, applied.term, applied.global_step), str(process_id)
             )
+            if applied.pushed_step not in {0, *place.pushed.pop(name.fragment, ())}:
+                raise self._refusal(
+                    f"{process_id} builds on its push of local step {applied.pushed_step}, which "
+                    "no round has merged"
+                )
             place.held[name.fragment] = name
             place.newest = max(place.newest, (name.term, name.global_step))
         elif kind == "renumber":

@@ -94,6 +94,7 @@ class SimulatedLearner(Process):
         learner = self.new_learner(model)
         self.exchange = exchange = learner._root.exchange
         observe(loop, exchange.offer, self._on_update)
+        observe(loop, exchange.on_update_applied, self._on_applied)
         observe(loop, exchange.pull, self._on_pull)
         observe(loop, exchange.on_push_result, self._on_push_answered)
         num_tokens = rng.choice((16, 24, 32))
@@ -160,6 +161,11 @@ class SimulatedLearner(Process):
             update.fragment, update.version, np.asarray(update.vector)
         )
 
+    def _on_applied(self, _: None, update: Update, pushed: Stamp | None = None) -> None:
+        if pushed is not None:
+            self._model.on_steps_kept(update, pushed.totals.num_steps)
+            self.environment.counts["updates_that_kept_steps"] += 1
+
     def _on_pull(self, work: object, pull: PullRequest) -> None:
         if not isinstance(work, PushWork):
             return
@@ -186,7 +192,7 @@ class FlatModel:
         number: identifies this model among all of the simulation.
         vector: its parameters.
         num_steps: its inner steps.
-        written_at: for each fragment, the inner step at which it was last overwritten.
+        written_at: for each fragment, the inner step after which its changes are in no update.
     """
 
     def __init__(self, layout: Layout, number: int, rng: random.Random) -> None:
@@ -205,6 +211,19 @@ class FlatModel:
         """Takes an inner step."""
         self.num_steps += 1
         self.vector.add_(self._deltas[self.num_steps % _NUM_DELTAS])
+
+    def on_steps_kept(self, update: Update, pushed_step: int) -> None:
+        """Checks that a fragment now holds an update and each step after ``pushed_step`` once."""
+        p = update.fragment
+        steps = range(pushed_step + 1, self.num_steps + 1)
+        moved = sum((self._deltas[x % _NUM_DELTAS] for x in steps), torch.zeros_like(self.vector))
+        start = sum(map(len, self._fragments[:p]))
+        expected = moved.numpy()[start : start + len(self._fragments[p])] + np.asarray(
+            update.vector
+        )
+        is_right = np.allclose(self._fragments[p].numpy(), expected, rtol=1e-4, atol=1e-2)
+        assert is_right, f"fragment {p} is not {update.version} plus the steps {steps}"
+        self.written_at[p] = pushed_step
 
     def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
         """See `Parameters`."""

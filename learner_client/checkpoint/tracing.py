@@ -100,9 +100,14 @@ class Tracer:
         with self._lock:
             self._trace.local_step += 1
 
-    def applied(self, fragment: int, version: Version) -> None:
-        """Records that a published copy was written into the model."""
-        apply = pb.Apply(fragment=fragment, term=version.term, global_step=version.global_step)
+    def applied(self, fragment: int, version: Version, pushed_step: int = 0) -> None:
+        """Records an update of the model, which kept the steps after a positive ``pushed_step``."""
+        apply = pb.Apply(
+            fragment=fragment,
+            term=version.term,
+            global_step=version.global_step,
+            pushed_step=pushed_step,
+        )
         self._note(pb.TraceEntry(apply=apply))
 
     def progressed(self, progress: float) -> None:

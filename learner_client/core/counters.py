@@ -1,8 +1,8 @@
 """Counts the steps and tokens trained on each fragment since it was last synchronized.
 
 Every step trains all fragments, so one running total serves them all and each fragment stores only
-its origin. The origin is the later of the last applied update and the last accepted push, so the
-order in which these become known does not matter.
+its origin. The origin is the later of the last update that overwrote the fragment and the last
+accepted push, so the order in which these become known does not matter.
 """
 
 from __future__ import annotations
@@ -85,9 +85,9 @@ class Counters:
         if at.num_steps > self._origins[fragment].num_steps:
             self._origins[fragment] = at
 
-    def applied(self, fragment: int) -> None:
-        """Restarts a fragment's counters after an update was written into the model."""
-        self._origins[fragment] = self._applied[fragment] = self.totals
+    def applied(self, fragment: int, kept_since: Totals | None = None) -> None:
+        """Restarts a fragment's counters after an update, at the first step that it has kept."""
+        self._origins[fragment] = self._applied[fragment] = kept_since or self.totals
 
     def is_trained(self, fragment: int) -> bool:
         """Whether a step was made since the counters of ``fragment`` started."""

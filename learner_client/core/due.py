@@ -37,6 +37,11 @@ class DueFragments:
         """The latest global step known to be committed."""
         return self._global_step
 
+    @property
+    def span(self) -> int:
+        """The rounds that one step serves, according to the last schedule."""
+        return max(len(self._scheduled) - self._overlap, 1)
+
     def observe(self, global_step: int) -> None:
         """Records a committed global step."""
         if global_step > self._global_step:  # noqa: PLR1730 - cheaper, twice a step

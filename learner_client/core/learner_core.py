@@ -213,11 +213,14 @@ class LearnerCore:
         self._local_step += 1
         self.counters.count(num_tokens)
 
-    def applied(self, fragment: int, version: Version) -> None:
-        """Adopts the version of an update in the model and restarts the fragment's counters."""
+    def applied(self, fragment: int, version: Version, pushed: Stamp | None = None) -> None:
+        """Adopts the version of an update in the model and restarts the fragment's counters.
+
+        If the update has kept the steps since the copy ``pushed``, they count for the next push.
+        """
         self._applications[fragment] += 1
         self._stamps.pop(fragment, None)
-        self.counters.applied(fragment)
+        self.counters.applied(fragment, None if pushed is None else pushed.totals)
         self._adopt(fragment, version)
         self.observe(version)
 

@@ -10,7 +10,7 @@ T = TypeVar("T")
 class PendingUpdates(Generic[T]):
     """Updates in order of arrival, at most one per fragment.
 
-    An update overwrites its whole fragment, so a newer one replaces the older one and moves to the
+    An update holds its whole fragment, so a newer one replaces the older one and moves to the
     end. This bounds memory however long a step takes.
     """
 

@@ -162,9 +162,15 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self._calls.run("publish", fragment.index, number(copy), number(published))
         return published
 
-    def write(self, fragment: Fragment, published: PublishedHandle) -> None:
+    def write(
+        self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
+    ) -> None:
         """See ``Carrier``. It waits for the other ranks only if the update was not staged."""
-        self._mover.write(fragment, published)
+        self._mover.write(fragment, published, pushed)
+
+    def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
+        """See ``Carrier``."""
+        self._mover.stage_pushed(fragment, published, pushed)
 
     def capture(self, fragment: Fragment, capture: Capture) -> None:
         """See ``Carrier``. Each rank keeps its blocks until a push needs them."""

@@ -21,7 +21,7 @@ from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.copying import copy_all
+from learner_client.model.copying import carried_over, copy_all
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
 from learner_client.model.regions import Regions
@@ -50,6 +50,14 @@ class _Arriving(NamedTuple):
     wait: Callable[[], None] | None
 
 
+class _OnHost(NamedTuple):
+    """Like `Staged`, for a model on the host: the blocks that have travelled, and the own range."""
+
+    flat: Tensor
+    vector: Tensor
+    pushed: _OnHost | None = None
+
+
 class FragmentExchange:
     """One rank's part in moving fragments. Values are named by their numbers in ``calls.held``.
 
@@ -73,7 +81,12 @@ class FragmentExchange:
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
-        calls.jobs |= {"plan": self._plan, "spread": self.spread, "refresh": self._refresh}
+        calls.jobs |= {
+            "plan": self._plan,
+            "spread": self.spread,
+            "spread pushed": self._spread_pushed,
+            "refresh": self._refresh,
+        }
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
         """Returns the parts of all ranks, for a fragment that the job ``plan`` has described."""
@@ -106,25 +119,42 @@ class FragmentExchange:
             self._shares[number] = flat, vector
 
     @torch.no_grad()
-    def write(self, fragment: int, number: int) -> None:
-        """Writes the blocks that `spread` has brought into the model."""
-        routing, travelling, _, _, regions = self._plans[fragment]
-        weights = self._own.weights
+    def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
+        """Writes the blocks that `spread` has brought, with or without the steps since the push."""
+        regions = self._plans[fragment].writes
         with self._calls.in_order():
             if isinstance(module := self._own.module, PlacedModel):
                 specs = (self._model.specs[x.tensor] for x in self.pieces[fragment])
                 module.before_write({name for x in specs for name in (x.name, *x.aliases)})
             staged = self._shares.pop(number)
+            if not keeps_steps:
+                staged = staged._replace(pushed=None)
             if isinstance(staged, Staged):
                 with self._own.overwriting(fragment, regions) as blocks:
                     self._own.transfers.write(blocks, staged)
                 return
-            flat, vector = staged
             self._own.transfers.follow(regions.parameters)
             with self._own.overwriting(fragment, regions):
-                pairs = transfers.in_flat(travelling.writes, weights, flat)
-                pairs += transfers.in_range(routing.writes.get(self._rank, ()), weights, vector)
-                copy_all((held, published) for published, held in pairs)
+                self._write_on_host(fragment, staged)
+
+    def _write_on_host(self, fragment: int, staged: _OnHost) -> None:
+        pairs = self._with_weights(fragment, staged)
+        if staged.pushed is not None:
+            pushed = self._with_weights(fragment, staged.pushed)
+            pairs = [
+                (carried_over(_on_host(held), before, published), held)
+                for (published, held), (before, _) in zip(pairs, pushed, strict=True)
+            ]
+        copy_all((held, values) for values, held in pairs)
+
+    def _with_weights(self, fragment: int, staged: _OnHost) -> list[tuple[Tensor, Tensor]]:
+        """Returns each block that this rank writes, with its place in the model."""
+        routing, travelling, *_ = self._plans[fragment]
+        weights = self._own.weights
+        pairs = transfers.in_flat(travelling.writes, weights, staged.flat)
+        return pairs + transfers.in_range(
+            routing.writes.get(self._rank, ()), weights, staged.vector
+        )
 
     # -- in jobs ---------------------------------------------------------------------------
 
@@ -140,13 +170,23 @@ class FragmentExchange:
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
+        vector, is_on_host = self._shares[published], not self._own.transfers.has_devices
+        self._shares[number] = self._spread(call, fragment, vector, is_on_host=is_on_host)
+
+    def _spread_pushed(self, call: Call, fragment: int, copy: int, number: int) -> None:
+        """Adds a pushed copy to a result of `spread`. Of several replicas, only one has made it."""
+        staged = self._shares[number]
+        vector = self.gather(call, fragment, copy)
+        pushed = self._spread(call, fragment, vector, is_on_host=isinstance(staged, _OnHost))
+        self._shares[number] = staged._replace(pushed=pushed)
+
+    def _spread(
+        self, call: Call, fragment: int, vector: Tensor, *, is_on_host: bool
+    ) -> Staged | _OnHost:
         routing, travelling, *_ = self._plans[fragment]
-        vector = self._shares[published]
-        if not self._own.transfers.has_devices:
-            self._shares[number] = transfers.spread(call, self._rank, travelling, vector), vector
-            return
-        flat = transfers.spread(call, self._rank, routing, vector)
-        self._shares[number] = self._own.transfers.pin(flat)
+        if is_on_host:
+            return _OnHost(transfers.spread(call, self._rank, travelling, vector), vector)
+        return self._own.transfers.pin(transfers.spread(call, self._rank, routing, vector))
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
@@ -205,6 +245,13 @@ class FragmentExchange:
 
     def _regions_of(self, blocks: Blocks) -> Regions:
         return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)
+
+
+def _on_host(tensor: Tensor) -> Tensor:
+    """Returns a copy in fp32 on the CPU."""
+    values = host_vector(tensor.numel()).view(tensor.shape)
+    values.copy_(tensor)
+    return values
 
 
 def _box_of(piece: Piece) -> Box:

@@ -6,6 +6,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from dataclasses import astuple
+from typing import NamedTuple
 
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.layout.in_flight import MAX_STAGED
@@ -17,6 +18,14 @@ from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle
 
 
+class _Spread(NamedTuple):
+    """A published copy, the handle of its blocks on the ranks, and the pushed copy beside them."""
+
+    published: PublishedHandle
+    blocks: Handle
+    pushed: Capture | None = None
+
+
 class FragmentMover:
     """Moves fragments out of the model and into it."""
 
@@ -24,7 +33,7 @@ class FragmentMover:
         self._ranks, self._calls, self._held, self._exchange = ranks, calls, calls.held, exchange
         self._planned: set[int] = set()
         self._planning = threading.Lock()
-        self._staged: dict[int, tuple[PublishedHandle, Handle]] = {}
+        self._staged: dict[int, _Spread] = {}
         ranks.orders |= {"copy": exchange.copy, "write": exchange.write}
 
     def is_planned(self, fragment: Fragment) -> bool:
@@ -60,14 +69,30 @@ class FragmentMover:
         blocks = self._held.add(Handle()) if len(self._staged) < MAX_STAGED else None
         yield blocks
         if blocks is not None:
-            self._staged[fragment.index] = published, blocks
+            self._staged[fragment.index] = _Spread(published, blocks)
 
-    def write(self, fragment: Fragment, published: PublishedHandle) -> None:
-        """Has all ranks write a published copy. They exchange it first if it was not staged."""
+    def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
+        """Spreads a pushed copy beside a published one, if `staging` had room for that."""
+        staged = self._staged.get(fragment.index)
+        if staged is not None and staged.published is published:
+            self._spread_pushed(fragment.index, pushed, staged.blocks)
+            self._staged[fragment.index] = staged._replace(pushed=pushed)
+
+    def write(
+        self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
+    ) -> None:
+        """Has all ranks do `Carrier.write`. They first exchange whatever was not staged."""
         index, number = self.plan(fragment), self._held.number
-        staged, blocks = self._staged.pop(index, (None, None))
-        if staged is not published or blocks is None:
-            blocks = self._held.add(Handle())
-            self._calls.run("spread", index, number(published), number(blocks))
-        with self._ranks.order("write", index, number(blocks)):
-            self._exchange.write(index, number(blocks))
+        staged = self._staged.pop(index, None)
+        if staged is None or staged.published is not published:
+            staged = _Spread(published, self._held.add(Handle()))
+            self._calls.run("spread", index, number(published), number(staged.blocks))
+        if pushed is not None and staged.pushed is not pushed:
+            self._spread_pushed(index, pushed, staged.blocks)
+        arguments = index, number(staged.blocks), pushed is not None
+        with self._ranks.order("write", *arguments):
+            self._exchange.write(*arguments)
+
+    def _spread_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:
+        number = self._held.number
+        self._calls.run("spread pushed", fragment, number(pushed), number(blocks))

@@ -20,7 +20,8 @@ class Capture:
 
     Attributes:
         stamp: identifies when the copy was made.
-        num_readers: pushes that are reading it. Its memory is reused only when this is 0.
+        num_readers: pushes that are reading it, and one more while it waits for its update. Its
+            memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
         vetoes: a push asks them first, and declines the pull if one of them objects.
     """

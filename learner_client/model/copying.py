@@ -45,6 +45,15 @@ def unpack(vector: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
         copy_all(zip(tensors, cut_like(vector, tensors), strict=True))
 
 
+def carried_over(now: torch.Tensor, pushed: torch.Tensor, published: torch.Tensor) -> torch.Tensor:
+    """Turns ``now`` into ``(now - pushed) + published`` and returns it. All are fp32.
+
+    In this order, a weight that no step has moved gets exactly its published value. One addition of
+    ``published - pushed`` would leave rounding errors, which a frozen layer would push as work.
+    """
+    return now.sub_(pushed).add_(published)
+
+
 def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
     """Whether tensors are plain, and so alike that `copy_all` would sort them in vain."""
     kinds = set(map(_KIND, tensors))

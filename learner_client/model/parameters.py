@@ -22,7 +22,7 @@ from learner_client.model.checks import (
     check_all_merged,
     check_shapes,
 )
-from learner_client.model.copying import pack
+from learner_client.model.copying import carried_over, pack
 from learner_client.model.frozen import (
     can_share,
     check_frozen_mode,
@@ -32,7 +32,7 @@ from learner_client.model.frozen import (
 from learner_client.model.observers import WeightObserver
 from learner_client.model.regions import Region, Regions
 from learner_client.model.tensors import local_tensor
-from learner_client.model.transfers import Transfers
+from learner_client.model.transfers import Staged, Transfers
 from learner_client.model.views import whole_name
 from learner_client.model.weight_copies import WeightCopies, WeightCopiesAdapter
 
@@ -103,6 +103,15 @@ class KnowsModel(Protocol):
 
     def check_step(self, layout: Layout) -> None:
         """Raises ``UsageError`` if the inner step shows that the loop prevents correct merging."""
+
+
+def write_keeping_steps(
+    parameters: Parameters, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
+) -> None:
+    """Writes a published copy plus the fragment's change since it was ``pushed``, on the host."""
+    now = host_vector(fragment.num_elements)
+    parameters.read_fragment(fragment, now)
+    parameters.write_fragment(fragment, carried_over(now, pushed, published))
 
 
 class ModuleParameters:
@@ -283,11 +292,19 @@ class ModuleParameters:
         """See ``StagesAhead``. For a GPU, it copies the update into pinned memory."""
         self.transfers.stage(fragment.index, vector)
 
-    @torch.no_grad()
     def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
         """See ``Parameters``."""
         assert vector.shape == (fragment.num_elements,), (vector.shape, fragment.num_elements)
-        staged = self.transfers.take_staged(fragment.index, vector)
+        self._write(fragment, self.transfers.take_staged(fragment.index, vector))
+
+    def keep_steps_on_devices(
+        self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
+    ) -> None:
+        """Gives the result of `write_keeping_steps`, without waiting for a device."""
+        self._write(fragment, self.transfers.take_staged(fragment.index, published, pushed))
+
+    @torch.no_grad()
+    def _write(self, fragment: Fragment, staged: Staged) -> None:
         with self.overwriting(fragment.index, self._regions_of(fragment)) as weights:
             self.transfers.write(weights, staged)
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from decoupled_diloco.layout.in_flight import MAX_INWARD, MAX_OUTWARD, MAX_STAGED, SLAB_ELEMENTS
-from learner_client.model.copying import pack, unpack
+from learner_client.model.copying import carried_over, pack, unpack
 from learner_client.model.devices import pinned_vector, sleep_until, using
 
 
@@ -84,9 +84,7 @@ class SideStream:
     def to_host(self, tensors: Sequence[Tensor], size: int) -> HostCopy:
         """Starts copying tensors of ``size`` elements to the host, as they are now."""
         self._num_copies += 1
-        _end_loans(self._outward_loans, keep=MAX_OUTWARD - 1)
-        flat = torch.empty(size, dtype=torch.float32, device=self.device)
-        pack(tensors, flat)
+        flat = self._packed(tensors, size)
         slabs = self._slabs(size)
         training = self._training
         self._outward.wait_stream(training)
@@ -102,22 +100,39 @@ class SideStream:
         _copy_parts(slabs, parts)
         return slabs
 
-    def to_device(self, slabs: Sequence[Tensor], tensors: Sequence[Tensor]) -> None:
+    def to_device(
+        self, slabs: Sequence[Tensor], tensors: Sequence[Tensor], pushed: Sequence[Tensor] = ()
+    ) -> None:
         """Overwrites tensors with the result of `pin`, in the order of the current stream.
 
+        With ``pushed``, another such result, they keep what has changed since they held that.
         Slabs stay pinned until they are uploaded, so in a long series the host waits for room.
         """
         while len(self._uploads) >= self._max_uploads:
             _wait_for(self._uploads.popleft())
-        _end_loans(self._inward_loans, keep=MAX_INWARD - 1)
+        vectors = [slabs, pushed] if pushed else [slabs]
+        _end_loans(self._inward_loans, keep=MAX_INWARD - len(vectors))
+        size = sum(map(len, slabs))
         with using(self._inward):
-            flat = torch.empty(sum(map(len, slabs)), dtype=torch.float32, device=self.device)
-            _copy_parts([flat], slabs)
+            flats = [torch.empty(size, dtype=torch.float32, device=self.device) for _ in vectors]
+            for flat, parts in zip(flats, vectors, strict=True):
+                _copy_parts([flat], parts)
         self._uploads.append(self._inward.record_event())
         training = self._training
         training.wait_stream(self._inward)
-        unpack(flat, tensors)
-        self._inward_loans.append(_Loan(flat, self._inward, training.record_event()))
+        values = flats[0]
+        if pushed:
+            values = carried_over(self._packed(tensors, size), flats[1], flats[0])
+        unpack(values, tensors)
+        end = training.record_event()
+        self._inward_loans.extend(_Loan(flat, self._inward, end) for flat in flats)
+
+    def _packed(self, tensors: Sequence[Tensor], size: int) -> Tensor:
+        """Copies tensors into a flat vector, which takes the room of one on its way to the host."""
+        _end_loans(self._outward_loans, keep=MAX_OUTWARD - 1)
+        flat = torch.empty(size, dtype=torch.float32, device=self.device)
+        pack(tensors, flat)
+        return flat
 
     @property
     def _training(self) -> torch.Stream:

@@ -13,16 +13,23 @@ from torch import Tensor
 
 from decoupled_diloco.layout.in_flight import MAX_STAGED
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.copying import copy_all, pack, unpack
+from learner_client.model.copying import carried_over, copy_all, pack, unpack
 from learner_client.model.devices import has_streams
 from learner_client.model.side_stream import HostCopy, SideStream
 
 
 class Staged(NamedTuple):
-    """An fp32 vector on the host that is to be written, and its pinned slabs if it has any."""
+    """An fp32 vector on the host that is to be written.
+
+    Attributes:
+        vector: its values.
+        slabs: the same in pinned memory, if they have been pinned.
+        pushed: earlier values of the tensors. What has changed since then is added to the vector.
+    """
 
     vector: Tensor
     slabs: Sequence[Tensor] = ()
+    pushed: Staged | None = None
 
 
 class _Run(NamedTuple):
@@ -49,7 +56,7 @@ class _Arrival:
 class Transfers:
     """Gives each accelerator of a model a `SideStream`. Other tensors are copied at once.
 
-    Only `pin` and `stage` may be called beside the training thread.
+    Only `pin`, `stage` and `stage_pushed` may be called beside the training thread.
 
     Args:
         parameters: see `follow`.
@@ -123,23 +130,39 @@ class Transfers:
         with self._lock:
             self._staged[fragment] = staged
 
-    def take_staged(self, fragment: int, vector: Tensor) -> Staged:
-        """Returns an update, with its slabs if it was staged."""
+    def stage_pushed(self, fragment: int, vector: Tensor, pushed: Tensor) -> None:
+        """Pins a pushed copy beside the update ``vector``, if `stage` had room for that."""
+        with self._lock:
+            staged = self._staged.get(fragment)
+        if staged is not None and staged.vector is vector:
+            staged = staged._replace(pushed=self.pin(pushed))
+            with self._lock:
+                self._staged[fragment] = staged
+
+    def take_staged(self, fragment: int, vector: Tensor, pushed: Tensor | None = None) -> Staged:
+        """Returns an update and its pushed copy, each with its slabs if it was staged."""
+        staged = Staged(vector)
         with self._lock:
             if fragment in self._staged and self._staged[fragment].vector is vector:
-                return self._staged.pop(fragment)
-        return Staged(vector)
+                staged = self._staged.pop(fragment)
+        if staged.pushed is not None and staged.pushed.vector is pushed:
+            return staged
+        return staged._replace(pushed=None if pushed is None else Staged(pushed))
 
     def write(self, tensors: Sequence[Tensor], staged: Staged) -> None:
-        """Overwrites tensors with consecutive parts of a vector, without waiting for a device."""
+        """Writes consecutive parts of a vector into tensors, without waiting for a device."""
         if not tensors:
             return
         divided = self._divide(tensors, staged.vector)
         self._pinning = next(iter(divided)) if len(divided) == 1 else None
-        if self._pinning is not None and staged.slabs:
-            self._pinning.to_device(staged.slabs, tensors)
-        else:
+        side, pushed = self._pinning, staged.pushed
+        if side is not None and staged.slabs:
+            before = () if pushed is None else pushed.slabs or side.pin([pushed.vector])
+            side.to_device(staged.slabs, tensors, before)
+        elif pushed is None:
             _write_runs(divided)
+        else:
+            _carry_runs_over(divided, self._divide(tensors, pushed.vector))
 
     def copy(self, pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """Copies (target, source) pairs. Sources on the host reach their device in one transfer."""
@@ -180,6 +203,21 @@ def _write_runs(divided: dict[SideStream | None, list[_Run]]) -> None:
                 unpack(run.part, run.tensors)
         else:
             side.to_device(side.pin([run.part for run in runs]), _tensors_in(runs))
+
+
+def _carry_runs_over(
+    published: dict[SideStream | None, list[_Run]], pushed: dict[SideStream | None, list[_Run]]
+) -> None:
+    """Like `_write_runs`, but the tensors keep what has changed since they were pushed."""
+    for side, runs in published.items():
+        before = [run.part for run in pushed[side]]
+        if side is None:
+            for run, part in zip(runs, before, strict=True):
+                pack(run.tensors, now := host_vector(len(part)))
+                unpack(carried_over(now, part, run.part), run.tensors)
+        else:
+            slabs = side.pin([run.part for run in runs])
+            side.to_device(slabs, _tensors_in(runs), side.pin(before))
 
 
 def _tensors_in(runs: Iterable[_Run]) -> list[Tensor]:

@@ -14,6 +14,7 @@ from concurrent.futures import Future
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
+from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.telemetry.logs import StartUp
 from decoupled_diloco.v1.synchronizer_pb2 import LeaveResponse
 from decoupled_diloco.values.endings import RunProgress
@@ -26,6 +27,7 @@ from learner_client.core.pending import PendingUpdates
 from learner_client.core.prefixes import NO_PREFIXES, Prefixes
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.reports import Signals, StepReport
+from learner_client.core.retention import Retention
 from learner_client.data.leased_data import LeasedData
 from learner_client.data.leases import LeaseProgress
 from learner_client.model.buffer_pool import BufferPool
@@ -70,6 +72,8 @@ class Exchange:
         self._offline_level = logging.WARNING
         self._pending: PendingUpdates[Update] = PendingUpdates()
         self._captures: dict[int, Capture] = {}
+        self._pushed: Retention[Capture] = Retention()
+        self._overwritten_at_step = -1
         self._bases: dict[int, Published] = {}
         self._newest: dict[int, Version] = {}
         self._core: LearnerCore | None = None
@@ -148,6 +152,17 @@ class Exchange:
         """The last applied published copy of each fragment."""
         with self._lock:
             return dict(self._bases)
+
+    def merged_copy(self, fragment: int, version: Version) -> Capture | None:
+        """Returns the pushed copy whose later steps an update keeps, or None if it overwrites them.
+
+        The copy stays intact until the training thread makes its next copies.
+        """
+        with self._lock:
+            pushed = self._pushed.merged_into(fragment, version)
+        # No push follows the run's last round, so there is nothing to keep the steps for.
+        is_useless = pushed is None or 0 < self.run_progress.last_step <= version.global_step
+        return None if is_useless else pushed
 
     def notify(self, change: Change | None, fault_level: int = logging.WARNING) -> None:
         """Logs a state change, at ``fault_level`` if it is a fault, and calls ``on_change``."""
@@ -325,6 +340,7 @@ class Exchange:
             assert capture.stamp is answer.stamp, "the newest copy is the one that is stamped"
             capture.num_readers += 1
             self.pushed_global_step = pull.global_step
+            self._retain(capture, pull)
             return PushWork(answer=answer, capture=capture, base=self._bases[pull.fragment])
 
     def release(self, capture: Capture) -> None:
@@ -341,6 +357,14 @@ class Exchange:
                 self.core.accepted(stamp)
             elif outcome == Reason.NON_FINITE:
                 self.non_finite_step = max(self.non_finite_step, stamp.local_step)
+
+    def on_push_merged(self, work: PushWork) -> None:
+        """Records that a round has accepted this very push, and not an earlier one with its key."""
+        pull = work.answer.pull
+        with self._lock:
+            self._pushed.on_accepted(
+                pull.fragment, work.capture, term=pull.term, global_step=pull.global_step
+            )
 
     def take_report(self) -> StepReport | None:
         """Takes the pending report."""
@@ -382,16 +406,25 @@ class Exchange:
         with self._offered:
             self._offered.wait_for(lambda: len(self._pending), timeout_s)
 
-    def on_update_applied(self, update: Update) -> None:
-        """Records that an update was written into the model."""
+    def on_update_applied(self, update: Update, pushed: Stamp | None = None) -> None:
+        """Records that an update was written, and has kept the steps since the copy ``pushed``."""
         self.snapshots.applied(update.version)
-        self.trace.applied(update.fragment, update.version)
+        self.trace.applied(update.fragment, update.version, pushed.local_step if pushed else 0)
         with self._lock:
             self.counts.num_applied += 1
             self._num_tokens = update.num_tokens
             self._drop_capture(update.fragment)
+            self._drop_pushed(update.fragment)
             self._bases[update.fragment] = update.vector
-            self.core.applied(update.fragment, update.version)
+            self.core.applied(update.fragment, update.version, pushed)
+
+    def on_model_overwritten(self) -> None:
+        """Records a reset to the published copy, after which no earlier copy shows what is new."""
+        self.trace.discarded()
+        with self._lock:
+            self._overwritten_at_step = self.core.local_step
+            for fragment in self._bases:
+                self._drop_pushed(fragment)
 
     def withhold_step(self) -> None:
         """Makes no copies of the step that is about to be counted. A later push has its work."""
@@ -490,6 +523,23 @@ class Exchange:
         if capture is not None:
             self.core.forget(fragment)
             capture.is_current = False
+            self._recycle(capture)
+
+    def _retain(self, capture: Capture, pull: PullRequest) -> None:
+        """Holds a copy until its update, if the run keeps delayed steps and there is room."""
+        self._drop_pushed(pull.fragment)
+        if self.grant is None or not self.grant.settings.keeps_delayed_steps:
+            return
+        has_room = len(self._pushed) < most_retained(
+            self.grant.settings.overlap, self.core.due.span
+        )
+        if has_room and capture.stamp.local_step > self._overwritten_at_step:
+            capture.num_readers += 1
+            self._pushed.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
+
+    def _drop_pushed(self, fragment: int) -> None:
+        if (capture := self._pushed.drop(fragment)) is not None:
+            capture.num_readers -= 1
             self._recycle(capture)
 
     def _recycle(self, capture: Capture) -> None:

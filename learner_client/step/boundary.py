@@ -26,8 +26,8 @@ _POLL_S: Final = 0.02
 class ModelAccess(Protocol):
     """The part of a learner's carrier that works on the training thread."""
 
-    def write(self, fragment: Fragment, published: Published, /) -> None:
-        """Writes a published copy into the model."""
+    def write(self, fragment: Fragment, published: Published, pushed: Capture | None, /) -> None:
+        """Writes a published copy into the model, plus what has changed since ``pushed``."""
 
     def capture(self, fragment: Fragment, capture: Capture, /) -> None:
         """Copies a fragment out of the model."""
@@ -99,16 +99,17 @@ class Boundary:
 
     def write_published(self) -> None:
         """Overwrites the model with the published copy."""
-        self._exchange.trace.discarded()
+        self._exchange.on_model_overwritten()
         for fragment, base in self._exchange.bases.items():
-            self._model.write(self._layout().fragments[fragment], base)
+            self._model.write(self._layout().fragments[fragment], base, None)
 
     def write(self, updates: list[Update]) -> None:
-        """Writes updates into the model, in order."""
+        """Writes updates into the model, in order. See `Retention` for the steps that they keep."""
         for update in updates:
             fragment = self._layout().fragments[update.fragment]
-            self._model.write(fragment, update.vector)
-            self._exchange.on_update_applied(update)
+            pushed = self._exchange.merged_copy(update.fragment, update.version)
+            self._model.write(fragment, update.vector, pushed)
+            self._exchange.on_update_applied(update, None if pushed is None else pushed.stamp)
 
     def copy_due(self) -> None:
         """Copies the fragments that the synchronizer will pull next."""

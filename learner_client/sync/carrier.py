@@ -20,7 +20,13 @@ from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import Capture, HostCapture
 from learner_client.model.handles import Published, Residual
-from learner_client.model.parameters import CapturesAhead, ModuleParameters, Parameters, StagesAhead
+from learner_client.model.parameters import (
+    CapturesAhead,
+    ModuleParameters,
+    Parameters,
+    StagesAhead,
+    write_keeping_steps,
+)
 from learner_client.model.tensors import bytes_of, floats_of
 from learner_client.state.grants import Grant
 from learner_client.sync.push_messages import Body, encode, encode_for, ranges_at
@@ -102,8 +108,14 @@ class Carrier(Protocol[P, C_contra, R_contra]):
     def read(self, fragment: Fragment) -> P:
         """Returns the model's values as a published copy. The model must not be training."""
 
-    def write(self, fragment: Fragment, published: P) -> None:
-        """Writes a published copy into the model, between two steps."""
+    def write(self, fragment: Fragment, published: P, pushed: C_contra | None = None) -> None:
+        """Writes a published copy into the model, between two steps.
+
+        With ``pushed``, the fragment becomes ``(now - pushed) + published``, computed in fp32.
+        """
+
+    def stage_pushed(self, fragment: Fragment, published: P, pushed: C_contra) -> None:
+        """Prepares a copy for `write`, after `apply` has prepared ``published``."""
 
     def capture(self, fragment: Fragment, capture: C_contra) -> None:
         """Copies a fragment as it is now, between two steps. The copy may finish later."""
@@ -170,9 +182,24 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self._parameters.read_fragment(fragment, vector)
         return vector
 
-    def write(self, fragment: Fragment, published: torch.Tensor) -> None:
+    def write(
+        self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture | None = None
+    ) -> None:
+        """See `Carrier`. A pushed copy is complete, because it has been encoded."""
+        parameters = self._parameters
+        if pushed is None:
+            parameters.write_fragment(fragment, published)
+        elif isinstance(parameters, ModuleParameters) and parameters.transfers.has_devices:
+            parameters.keep_steps_on_devices(fragment, published, pushed.vector)
+        else:
+            write_keeping_steps(parameters, fragment, published, pushed.vector)
+
+    def stage_pushed(
+        self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture
+    ) -> None:
         """See `Carrier`."""
-        self._parameters.write_fragment(fragment, published)
+        if isinstance(self._parameters, ModuleParameters):
+            self._parameters.transfers.stage_pushed(fragment.index, published, pushed.vector)
 
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
         """See `Carrier`."""

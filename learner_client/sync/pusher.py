@@ -274,8 +274,10 @@ class Pusher:
         if not accepted:
             self._on_rejected(header, response)
             return
-        if next_residual is not None and response.reason != Reason.DUPLICATE:
-            # A round may pull twice. A duplicate means that a different copy may have won.
+        if response.reason == Reason.DUPLICATE:
+            return  # A round may pull twice, so a different copy may have won.
+        link.exchange.on_push_merged(work)
+        if next_residual is not None:
             self._feedback.accepted(
                 pull.fragment, term=pull.term, global_step=pull.global_step, residual=next_residual
             )

@@ -229,7 +229,16 @@ class Watcher:
         self, fragment: int, result: Version, num_bytes: int, apply: Callable[[], Published]
     ) -> None:
         exchange = self._link.exchange
-        vector = await self._link.runtime.offload(apply)
+
+        def prepare() -> Published:
+            published = apply()
+            if (pushed := exchange.merged_copy(fragment, result)) is not None:
+                assert exchange.layout is not None, "joined"
+                planned = exchange.layout.fragments[fragment]
+                self._link.carrier.stage_pushed(planned, published, pushed)
+            return published
+
+        vector = await self._link.runtime.offload(prepare)
         self._held[fragment] = (result, vector)
         self._guesses.drop(fragment)
         self._behind.discard(fragment)

@@ -4,7 +4,8 @@ A step trains every fragment, and has one of three fates in each:
 
 - *merged*: a committed push includes it.
 - *overwritten*: it was taken between a push and its update, within the delay that ``overlap``
-  allows. This is the ordinary price of never waiting.
+  allows. This is the ordinary price of never waiting. A learner that keeps its delayed steps
+  does not pay it, which shows in a push that begins where its last one ended.
 - *discarded*: it was lost to a longer delay, a missed round or a crash.
 
 Each round *settles* the learners' work on its fragment, and later work is pending. The account
@@ -43,6 +44,7 @@ class LearnerAccount:
         trained, merged, overwritten: see `Work`.
         settled: the sum of ``settled_by_fragment``.
         settled_by_fragment: how many of the trained tokens have met their fate in each fragment.
+        pushed_steps: by fragment, the local step of its last committed push in this term.
         tokens_per_sync: its usual tokens in H steps of the median learner; 0 if it is unknown.
         num_averaged: the pushes in that moving average.
         local_step: the last step that ``trained`` includes.
@@ -58,6 +60,7 @@ class LearnerAccount:
     overwritten: int = 0
     settled: int = 0
     settled_by_fragment: dict[int, int] = field(default_factory=dict)
+    pushed_steps: dict[int, int] = field(default_factory=dict)
     tokens_per_sync: float = 0.0
     num_averaged: int = 0
     local_step: int = 0
@@ -183,6 +186,10 @@ class Account:
         num_lost = max(own.settle(fragment, num_later) - push.num_tokens, 0)
         # The ordinary delay is in steps of the median learner, or in its own if those are longer.
         num_ordinary = settings.overlap * push.num_tokens // min(push.num_steps, usual_steps)
+        is_seamless = own.pushed_steps.get(fragment) == push.local_step - push.num_steps
+        if is_seamless and settings.keeps_delayed_steps:
+            num_lost = 0  # It is only the error of the estimate, which the next round takes back.
+        own.pushed_steps[fragment] = push.local_step
         own.merged = _countable(own.merged + push.num_tokens)
         own.overwritten = _countable(own.overwritten + min(num_lost, num_ordinary))
         # An outage or a slow link lengthens all pushes alike, and so leaves this figure as it is.

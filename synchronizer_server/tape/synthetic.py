@@ -62,9 +62,24 @@ class SyntheticTape:
         self._traces.append(TapeTrace(learner_id=learner_id, trace=trace))
         self._processes[learner_id] = trace.process
 
-    def applied(self, learner_id: str, local_step: int, fragment: int, version: Version) -> None:
-        """Records that the learner applied a published fragment at this local step."""
-        apply = Apply(fragment=fragment, term=version.term, global_step=version.global_step)
+    def applied(
+        self,
+        learner_id: str,
+        local_step: int,
+        fragment: int,
+        version: Version,
+        pushed_step: int = 0,
+    ) -> None:
+        """Records that the learner applied a published fragment at this local step.
+
+        A positive ``pushed_step`` is the local step of a merged push, whose later steps it kept.
+        """
+        apply = Apply(
+            fragment=fragment,
+            term=version.term,
+            global_step=version.global_step,
+            pushed_step=pushed_step,
+        )
         self._trace(learner_id).entries.add(local_step=local_step, apply=apply)
 
     def batch_share(self, learner_id: str, local_step: int, share: float) -> None:

@@ -19,6 +19,7 @@ from learner_client import Learner, ModuleParameters
 from learner_client.model import side_stream
 from learner_client.model.captures import HostCapture
 from learner_client.model.transfers import Transfers
+from learner_client.sync.carrier import ProcessCarrier
 from tests.support.learner.learner_kit import NAME, local_vector, make_settings, train
 from tests.support.learner.served_synchronizer import served
 
@@ -88,6 +89,71 @@ def round_trips(device: str) -> None:
 
 def test_a_capture_has_the_update_but_not_the_next_step_wherever_the_layers_move(on_device):
     on_device.run(round_trips, on_device.device)
+
+
+def kept_steps(device: str) -> None:
+    side_stream.SLAB_ELEMENTS = 64
+    model = nn.Sequential(*(nn.Linear(9, 9) for _ in range(12)))
+    model[1].bfloat16()
+    parameters = ModuleParameters(model)
+    carrier = ProcessCarrier(parameters)
+    for places in ([device], [device, "cpu"]):
+        for index, layer in enumerate(model):
+            layer.to(places[index % len(places)])
+        for fragment in layout_in(make_settings(), parameters.tensors).fragments:
+            published, buffer = torch.randn(2, fragment.num_elements)
+            pushed = HostCapture(stamp=None, buffer=buffer, vector=buffer)
+            carrier.capture(fragment, pushed)
+            if pushed.wait is not None:
+                pushed.wait()
+            train(model, 0.1)
+            expected = (carrier.read(fragment) - buffer) + published
+            if fragment.index % 3:
+                parameters.stage(fragment, published)
+            if fragment.index % 3 == 1:
+                carrier.stage_pushed(fragment, published, pushed)
+            carrier.write(fragment, published, pushed)
+            assert torch.equal(carrier.read(fragment), parameters.local_view_of(fragment, expected))
+
+
+def test_a_device_keeps_the_delayed_steps_with_the_same_bits_as_the_host(on_device):
+    on_device.run(kept_steps, on_device.device)
+
+
+def peaks_with_kept_steps() -> list[float]:
+    count, size, numbers = 12, 32 * 32, standin.numbers
+    model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(count))).cuda()
+    idle = numbers.memory
+    with (
+        served(num_fragments=count, sync_interval=count, overlap=2, recipe="fast") as server,
+        Learner(model, learner_id=NAME, address=server.address, check_updates=False) as learner,
+    ):
+        service, counts = server.service, learner._session.exchange.counts
+        server.wait(lambda: NAME in service._down)
+        learner.step(num_tokens=1)
+        for first in range(1, 9, 2):
+            for step in (first, first + 1):
+                server.do(lambda x=step: service.pull(NAME, x, x))
+                server.wait(lambda x=step: counts.pushes["ACCEPTED"] == x)
+                server.do(lambda x=step: service.publish(x, x, torch.ones(size)))
+                server.wait(lambda x=step: counts.num_updates == count + x)
+            standin.busy(0.05)
+            train(model)
+            standin.events.clear()
+            learner.step(num_tokens=1)
+            assert not [x for x in standin.events if x.kind == "wait"], "the host runs ahead"
+        peaks = [x / (4 * size) for x in (numbers.peak - idle, numbers.pinned)]
+        for p in range(1, 9):
+            kept = torch.full((size,), 0.25 * (4 - (p - 1) // 2))
+            torch.testing.assert_close(local_vector(learner, p) - service.published[p][1], kept)
+    assert numbers.memory == idle
+    return peaks
+
+
+def test_keeping_steps_waits_for_no_device_and_takes_no_more_of_its_memory(on_standin):
+    ((on_device, pinned),) = on_standin.run(peaks_with_kept_steps)
+    assert 0 < on_device <= most_on_device()
+    assert 0 < pinned <= most_pinned(2, keeps_steps=True)
 
 
 def stage_all() -> list[bool]:

@@ -93,6 +93,46 @@ def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, e
         torch.testing.assert_close(computed, model(cases.TOKENS))
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
+@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
+def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind, enter):
+    """The fifth update finds no room to be staged, so the step itself has to spread it."""
+    settings = {"strategy": "sub-tensor", "num_fragments": 5, "overlap": 4, "codec_up": "fp32"}
+    with joined(job, kind, enter, recipe="fast", **settings) as server:
+        service, fragments = server.service, server.service.layout.fragments
+
+        def local():
+            model = cases.plain_model()
+            for x, values in zip(
+                model.parameters(), agreed(job.run(cases.parameters)), strict=True
+            ):
+                x.data = torch.tensor(values)
+            return [vector_of(model, x) for x in fragments]
+
+        def pull_all(first_step):
+            for p in range(5):
+                server.do(lambda p=p: service.pull("island", first_step + p, p))
+            wait_for(lambda: job.run(cases.num_accepted)[0] == first_step, "the answers")
+            return sorted(pushes_of(service)[-5:], key=lambda x: x.header.fragment)
+
+        job.run(cases.step)
+        pushed, before = local(), job.run(cases.num_updates)[0]
+        pull_all(5)
+        job.run(cases.spoil)
+        for p, vector in enumerate(pushed):
+            server.do(lambda p=p, x=vector: service.publish(p, 5 + p, torch.randn_like(x) / 4))
+        wait_for(lambda: job.run(cases.num_updates)[0] == before + 5, "the updates")
+        published = [service.published[p][1] for p in range(5)]
+        expected = [(x - y) + z for x, y, z in zip(local(), pushed, published, strict=True)]
+        job.run(cases.end_step)
+        assert all(map(torch.equal, local(), expected))
+        for push, base, kept in zip(pull_all(10), published, expected, strict=True):
+            assert (push.header.local_step, push.header.num_steps) == (2, 1)
+            assert push.vector.any()
+            assert torch.equal(push.vector, base - kept)
+
+
 def test_shards_travel_only_for_a_pull_and_replaced_copies_are_dropped(job):
     with joined(job, "fsdp", strategy="sub-tensor", num_fragments=5, overlap=2) as server:
         job.run(cases.count_gathers)

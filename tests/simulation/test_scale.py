@@ -63,6 +63,16 @@ def test_skipping_matches_the_exact_mode_or_refuses(monkeypatch) -> None:
     assert num_declined
 
 
+def test_skipping_counts_kept_steps_as_the_exact_mode_does() -> None:
+    num_skipped = 0
+    for model, run in map(random_fleet, range(20)):
+        fleet = model, replace(run, recipe="fast")
+        if (outcome := simulate(*fleet)).effort.mode == "skip":
+            assert outcome == simulate(*fleet, mode="exact"), fleet
+            num_skipped += 1
+    assert num_skipped >= 10
+
+
 def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:
     fleet = FleetModel(chips=2.4e6, duration=600.0), RunSettings(num_learners=16)
     assert simulate(*fleet, mode="skip") == simulate(*fleet, mode="exact")

@@ -209,6 +209,20 @@ def test_a_disturbed_fleet_is_replayed_bit_for_bit(recorded):
     assert any(entry.renumber for x in tape for entry in x.trace.trace.entries)
 
 
+def test_kept_steps_are_replayed_bit_for_bit(tmp_path):
+    published = asyncio.run(disturbed(tmp_path, recipe="fast", overlap=3))
+    tape = Tape(tmp_path)
+    result, actions = replay(tape, Toy), script_of(tape).actions
+    assert result.hash == result.recorded_hash == published
+    assert any(x.entry.apply.pushed_step for x in actions if isinstance(x, Follow))
+    records = list(tape)
+    for entry in (entry for x in records for entry in x.trace.trace.entries):
+        if entry.apply.pushed_step:
+            entry.apply.pushed_step += 1000
+    with pytest.raises(DilocoError, match=r"NOT_REPLAYABLE.*which no round has merged"):
+        script_of(records)
+
+
 @pytest.mark.parametrize(
     ("name", "peers", "donor"),
     [("c", "", ""), ("c", "b", "b"), ("b", "", "c")],

@@ -108,6 +108,19 @@ def enter_with_flat_vectors(kind: str, options: dict) -> None:
     enter(kind, options)
 
 
+def num_updates() -> int:
+    """The updates that rank 0 has received and prepared."""
+    return now.island._session.exchange.counts.num_updates if dist.get_rank() == 0 else 0
+
+
+def num_accepted() -> int:
+    return now.island._session.exchange.counts.pushes["ACCEPTED"] if dist.get_rank() == 0 else 0
+
+
+def end_step() -> None:
+    now.island.step(num_tokens=1)
+
+
 def count_gathers() -> None:
     now.gathers = patches.enter_context(
         mock.patch.object(transfers, "gather", side_effect=transfers.gather)

@@ -1,0 +1,158 @@
+"""Which updates keep the steps since the push, against a scripted synchronizer."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+import torch
+
+from benchmarks.harness.polling import until
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout.in_flight import most_retained
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from tests.support.learner.learner_kit import (
+    NAME,
+    local_vector,
+    make_learner,
+    make_model,
+    make_settings,
+    train,
+)
+from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+
+pytestmark = pytest.mark.asyncio
+
+
+class Run:
+    """A learner that has taken one step, and whose rounds a test plays one by one."""
+
+    def __init__(self, service, model, learner):
+        self.service, self.model, self.learner = service, model, learner
+        self.step()
+
+    def step(self, amount=0.25):
+        train(self.model, amount)
+        self.learner.step(num_tokens=7)
+
+    async def pull(self, global_step):
+        """Returns the push for a round, once the learner has its answer."""
+        before = sum(self.learner.status.pushes.values())
+        self.service.pull(NAME, global_step, global_step % 4)
+        await until(lambda: sum(self.learner.status.pushes.values()) > before)
+        return self.service.pushes[-1] if self.service.pushes else None
+
+    async def publish(self, global_step):
+        before, p = self.learner.status.num_updates, global_step % 4
+        delta = torch.randn_like(self.service.published[p][1]) / 8
+        published = self.service.publish(p, global_step, delta)
+        await until(lambda: self.learner.status.num_updates > before)
+        return published
+
+    async def schedule(self, global_step, *due):
+        schedule = pb.Schedule(global_step=global_step, due_fragments=due)
+        self.service.send_to(NAME, schedule=schedule)
+        await until(lambda: self.learner._session.exchange.core.due.now() == due)
+
+
+@contextlib.asynccontextmanager
+async def running(dtype=torch.float32, **changes):
+    settings = make_settings(**{"recipe": "fast", "codec_up": "fp32", **changes})
+    service, model = ScriptedSynchronizer(settings), make_model(dtype=dtype)
+    async with make_learner(service, model, check_updates=False) as learner:
+        await until(lambda: NAME in service._down)
+        yield Run(service, model, learner)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+async def test_the_next_push_has_the_kept_steps_and_counts_them(dtype):
+    async with running(dtype) as run:
+        pushed = local_vector(run.learner, 1)
+        await run.pull(1)
+        run.step()
+        published = await run.publish(1)
+        await run.schedule(1, 1)
+        train(run.model)
+        expected = ((local_vector(run.learner, 1) - pushed) + published).to(dtype).float()
+        run.step(0)
+        assert torch.equal(local_vector(run.learner, 1), expected)
+        push = await run.pull(5)
+        assert (push.header.local_step, push.header.num_steps, push.header.num_tokens) == (3, 2, 14)
+        assert torch.equal(push.vector, published.to(dtype).float() - expected)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+async def test_weights_that_no_step_has_moved_get_exactly_the_published_values(dtype):
+    """Otherwise a frozen layer, or an expert without tokens, would push rounding errors."""
+    async with running(dtype) as run:
+        await run.pull(1)
+        published = await run.publish(1)
+        run.step(0)
+        assert run.learner._session.exchange.core.counters.of(1).num_steps == 1
+        assert torch.equal(local_vector(run.learner, 1), published.to(dtype).float())
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "classic",
+        "last round",
+        "not pulled",
+        "refused",
+        "pulled again",
+        "later round",
+        "adopted after the pull",
+        "adopted before the pull",
+        "discarded",
+    ],
+)
+async def test_an_update_overwrites_unless_it_is_known_to_hold_the_newest_push(case):
+    changes = {"classic": {"recipe": "classic"}, "last round": {"total_global_steps": 1}}
+    async with running(**changes.get(case, {})) as run:
+        if case == "adopted before the pull":
+            run.learner.adopt_published()
+        if case == "refused":
+            run.service.answer_pushes_with = Reason.NORM_BOUND
+        if case != "not pulled":
+            await run.pull(1)
+        if case == "adopted after the pull":
+            run.learner.adopt_published()
+        if case == "discarded":
+            run.learner._session.discard_progress()
+        run.step()
+        if case == "pulled again":
+            run.service.answer_pushes_with = Reason.ALREADY_MERGED
+            await run.pull(5)
+        published = await run.publish(1)
+        if case == "later round":
+            published = await run.publish(5)
+        run.step()
+        assert torch.equal(local_vector(run.learner, 1), published)
+        assert run.learner._session.exchange.core.counters.of(1).num_steps == 0
+
+
+async def test_pushes_beyond_the_bound_on_memory_are_overwritten():
+    assert most_retained(overlap=1) == 3
+    async with running() as run:
+        for global_step in range(1, 5):
+            await run.schedule(0, global_step % 4)
+            run.step()
+            await run.pull(global_step)
+        published = {x % 4: await run.publish(x) for x in range(1, 5)}
+        run.step()
+        kept = [(local_vector(run.learner, p) - x).mean().item() for p, x in published.items()]
+        assert kept == pytest.approx([1.0, 0.75, 0.5, 0.0], abs=1e-5)
+
+
+async def test_a_restarted_learner_goes_on_counting_the_kept_steps():
+    async with running() as run:
+        await run.pull(1)
+        await run.publish(1)
+        run.step()
+        saved, kept = run.learner.state_dict(), local_vector(run.learner, 1)
+    learner = make_learner(run.service, run.model, check_updates=False)
+    learner.load_state_dict(saved)
+    async with learner:
+        assert torch.equal(local_vector(learner, 1), kept)
+        counters = learner._session.exchange.core.counters
+        assert counters.of(1).num_steps == counters.without_acceptances().of(1).num_steps == 1

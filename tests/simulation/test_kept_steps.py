@@ -1,0 +1,80 @@
+"""Under the recipe ``fast``, the steps between a push and its update reach the model, once."""
+
+import random
+
+import numpy as np
+import pytest
+
+from diloco_fleet.simulation.faults import Profile
+from diloco_fleet.simulation.run import profile_of, run_seed
+from synchronizer_server.core import events as ev
+from tests.simulation.test_account import LEASES, listed_as_merged, samples_in_model, warnings_of
+from tests.support.marked_fleet import MarkedFleet, Site, marked_fleet
+
+FAST = {"recipe": "fast", "num_fragments": 12, "sync_interval": 12}
+PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}
+
+
+def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
+    """Checks that no two rounds have moved the element of one step forward."""
+    lineages = fleet.oracle.lineages
+    in_model = np.zeros((fleet.settings.num_fragments, len(fleet.steps)), bool)
+    for _, entry in reversed(list(lineages.ancestry(fleet.tip_of(fleet.leader())))):
+        if (p := entry.record.fragment) is None or entry.record.rolled_back:
+            continue
+        records = entry.record, lineages.entries[entry.parent].record
+        after, before = (lineages.states[p, x.versions[p]].published for x in records)
+        is_moved = (after - before)[: len(fleet.steps)] > 1e-5
+        assert not (is_moved & in_model[p]).any()
+        in_model[p] |= is_moved
+    assert in_model.any()
+
+
+def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model():
+    with marked_fleet(Site(), Site(step_s=3), **FAST, **PLAIN_MEAN, **LEASES) as fleet:
+        fleet.run_to(6)
+        state = fleet.engine.core.state
+        for name, least in (("l0", 0.98), ("l1", 0.9)):
+            work = state.account.of(name).work
+            assert fleet.merged_share(name) > least
+            assert work.merged_share == pytest.approx(fleet.merged_share(name), abs=0.02)
+            assert work.overwritten < (1 - least) * work.merged
+        assert_no_step_is_merged_twice(fleet)
+        samples = samples_in_model(fleet)
+        assert set() < listed_as_merged(fleet) <= set(samples)
+        assert (len(set(samples)), state.data.totals.returned) == (len(samples), 0)
+        assert not warnings_of(fleet)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", range(4))
+def test_no_step_is_merged_twice_through_kills_a_failover_and_a_rollback(seed):
+    rng = random.Random(seed)
+    sites = [Site(), Site(rng.choice((1, 3)), 6, rng.choice((0, 1.5))), Site(1.5, 1)]
+    with marked_fleet(*sites, seed=seed, **FAST, **PLAIN_MEAN, **LEASES) as fleet:
+        fleet.run_to(rng.uniform(2, 3))
+        fleet.restart(rng.choice(fleet.learners), rng.uniform(1, 20))
+        fleet.run_to(rng.uniform(4, 5))
+        fleet.restart(fleet.leader(), 5)
+        fleet.run_to(10)
+        for name, own in fleet.engine.core.state.account.items():
+            assert own.work.merged_share == pytest.approx(fleet.merged_share(name), abs=0.05)
+        assert set() < listed_as_merged(fleet) <= set(samples_in_model(fleet))
+        fleet.engine.handle(ev.RollBack(fragment=rng.randrange(12), reason="a test"))
+        fleet.run_to(13)
+        assert_no_step_is_merged_twice(fleet)
+
+
+@pytest.mark.parametrize(
+    ("count", "parts"),
+    [
+        (1, {}),
+        *(
+            pytest.param(12, {name: True} if name else {}, marks=pytest.mark.release, id=name)
+            for name in ("", "has_shards", "has_relays", "is_hub_lost")
+        ),
+    ],
+)
+def test_drawn_faults_break_no_invariant(count, parts):
+    for seed in [x for x in range(100) if profile_of(x) is Profile.MULTI][:count]:
+        assert run_seed(seed, recipe="fast", **parts).counts["updates_that_kept_steps"]
