@@ -182,7 +182,11 @@ class ServerSettings(SecuritySettings):
         Group.SECURITY,
     )
     threads: int = setting(
-        1, "threads for merging; no result depends on their number", Group.MERGING, bounds=(1, inf)
+        0,
+        "threads for merging, on which no result depends; 0 takes the available cores under the "
+        "recipe fast, and otherwise one",
+        Group.MERGING,
+        bounds=(0, inf),
     )
     log_format: str = choice("text", "format of the log", Group.MONITORING, of=LOG_FORMATS)
 

@@ -35,6 +35,7 @@ from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, relay_name
 from learner_client.config.settings import PassedSettings
 from learner_client.integrations.trackers import check_trackers
 from learner_client.launcher.environment import command_variables, setting_variables
+from synchronizer_server.merge.flattening import threads_for
 
 MAX_LOCAL_LEARNERS: Final = 256
 """Maximum number of local learners. Each is a process that loads its own PyTorch."""
@@ -102,6 +103,14 @@ class _Planner:
     def snapshots(self) -> str:
         return str(self.resolved.fleet.value.snapshots or self.files.snapshots)
 
+    @property
+    def merge_threads(self) -> int:
+        """The threads of each synchronizer and shard, which leave the learners their cores."""
+        run, fleet = self.resolved.run.value, self.resolved.fleet.value
+        num_processes = run.num_learners * (num_ranks(fleet.command) or 1)
+        share = threads_for(0, run) // (num_processes + 1) // fleet.shards
+        return fleet.merge_threads or max(share, 1)
+
     def process(self, name: str, command: Sequence[str], **variables: str) -> ProcessSpec:
         faults = {FAULTS: for_process(self.faults, name)} if self.faults else {}
         return ProcessSpec(
@@ -127,7 +136,7 @@ class _Planner:
             *("--store", str(self.files.store_of(index))),
             *("--snapshots", self.snapshots),
             *("--tape", self.resolved.fleet.value.tape),
-            *("--threads", str(self.resolved.fleet.value.merge_threads)),
+            *("--threads", str(self.merge_threads)),
             *("--journal", str(self.files.metrics_of(name))),
             *trainer,
             *more,
@@ -141,7 +150,7 @@ class _Planner:
                 _SERVER,
                 *("shard", "--address", address),
                 *("--store", str(self.files.shard_store_of(replica, index))),
-                *("--threads", str(self.resolved.fleet.value.merge_threads)),
+                *("--threads", str(self.merge_threads)),
             )
             for index, address in enumerate(addresses)
         )

@@ -176,7 +176,9 @@ class FleetSettings(LauncherSettings):
         bounds=(1, 1_000_000_000),
     )
     tape: str = same_as(ServerSettings, "tape")
-    merge_threads: int = same_as(ServerSettings, "threads")
+    merge_threads: int = same_as(
+        ServerSettings, "threads", note="the hub gets as many cores as one training process"
+    )
     port: int = setting(
         0,
         "port of the (first) synchronizer on 127.0.0.1; 0 picks a free one",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.layout import AUTO
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
@@ -209,9 +210,11 @@ class TapeSession:
         """Takes the records so far and returns a job that writes them on the store's runner."""
         self._record_buffered()
         if self._writer is None:
-            if self._state.settings.strategy == AUTO and not self._state.num_fragments:
-                # The header names the strategy, which the first join chooses. A term that ends
-                # before that has nothing to replay, and leaves no tape.
+            settings = self._state.settings
+            is_open = settings.strategy == AUTO or settings.recipe == FAST
+            if is_open and not self._state.num_fragments:
+                # The header names the strategy, H and P, which the first join chooses. A term that
+                # ends before that has nothing to replay, and leaves no tape.
                 return lambda: False
             self._writer = self._new_writer()
         return partial(self._write, partial(self._writer.write, self._recorder.take(), sync=sync))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -32,6 +33,18 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
     yield fleet
     for journal in fleet.journals:
         journal.close()
+
+
+@pytest.mark.parametrize(("recipe", "threads"), [("fast", 3), ("classic", 1)])
+def test_the_hub_leaves_the_learners_their_cores(tmp_path, monkeypatch, recipe, threads):
+    monkeypatch.setattr("decoupled_diloco.machine.cores", lambda: 20.0)
+    resolved = settled(shards=2)
+    run = dataclasses.replace(
+        resolved.run.value, recipe=recipe, outer_optimizer="isoloco-wide", num_learners=2
+    )
+    resolved = dataclasses.replace(resolved, run=dataclasses.replace(resolved.run, value=run))
+    plan = make_plan(resolved, RunFiles(tmp_path), with_program(tmp_path))
+    assert [x.threads for x in servers(plan)] == [threads]
 
 
 @pytest.mark.parametrize("standby", [False, True])
