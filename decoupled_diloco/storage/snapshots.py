@@ -131,6 +131,7 @@ def download_cut(snapshot: Url, directory: Path, *, with_ranges: bool = True) ->
         store_format.RUN_FILE,
         store_format.BUFFERS_FILE,
         store_format.POSITIONS_FILE,
+        store_format.CURVES_FILE,
     )
     patterns = (store_format.RECORD_NAME, store_format.FRAGMENT_NAME, store_format.ENTRY_NAME)
     for name in sorted(objects.sizes(snapshot), key=lambda name: name == MANIFEST):

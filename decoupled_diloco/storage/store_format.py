@@ -35,6 +35,7 @@ STORES_OF_A_RUN: Final = ("store", "store-1")
 RUN_FILE: Final = "run.json"
 BUFFERS_FILE: Final = "buffers.bin"
 POSITIONS_FILE: Final = "positions.json"
+CURVES_FILE: Final = "curves.json"
 RESTORING_FILE: Final = "restoring.json"
 """File of a term that points to a restored snapshot, until the shards have loaded that."""
 SHARDS_FOLDER: Final = "shards"

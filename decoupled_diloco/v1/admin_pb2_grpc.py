@@ -70,6 +70,11 @@ class AdminServiceStub(object):
                 request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.PromoteRequest.SerializeToString,
                 response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.PromoteResponse.FromString,
                 _registered_method=True)
+        self.RecordEvaluation = channel.unary_unary(
+                '/decoupled_diloco.v1.AdminService/RecordEvaluation',
+                request_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationRequest.SerializeToString,
+                response_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -125,6 +130,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordEvaluation(self, request, context):
+        """Adds figures of a published copy to the run's curves. They change nothing else.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -162,6 +174,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.Promote,
                     request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.PromoteRequest.FromString,
                     response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.PromoteResponse.SerializeToString,
+            ),
+            'RecordEvaluation': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordEvaluation,
+                    request_deserializer=decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationRequest.FromString,
+                    response_serializer=decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -354,6 +371,33 @@ class AdminService(object):
             '/decoupled_diloco.v1.AdminService/Promote',
             decoupled__diloco_dot_v1_dot_admin__pb2.PromoteRequest.SerializeToString,
             decoupled__diloco_dot_v1_dot_admin__pb2.PromoteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordEvaluation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/decoupled_diloco.v1.AdminService/RecordEvaluation',
+            decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationRequest.SerializeToString,
+            decoupled__diloco_dot_v1_dot_admin__pb2.RecordEvaluationResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,6 +47,8 @@ class AdminServiceStub:
     """Restores the previous version of one fragment."""
     Promote: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PromoteRequest, _admin_pb2.PromoteResponse]
     """Forces a standby to become the leader."""
+    RecordEvaluation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RecordEvaluationRequest, _admin_pb2.RecordEvaluationResponse]
+    """Adds figures of a published copy to the run's curves. They change nothing else."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -67,6 +69,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Restores the previous version of one fragment."""
     Promote: _aio.UnaryUnaryMultiCallable[_admin_pb2.PromoteRequest, _admin_pb2.PromoteResponse]  # type: ignore[assignment]
     """Forces a standby to become the leader."""
+    RecordEvaluation: _aio.UnaryUnaryMultiCallable[_admin_pb2.RecordEvaluationRequest, _admin_pb2.RecordEvaluationResponse]  # type: ignore[assignment]
+    """Adds figures of a published copy to the run's curves. They change nothing else."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """Administration of a run."""
@@ -126,5 +130,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.PromoteResponse, _abc.Awaitable[_admin_pb2.PromoteResponse]]:
         """Forces a standby to become the leader."""
+
+    @_abc_1.abstractmethod
+    def RecordEvaluation(
+        self,
+        request: _admin_pb2.RecordEvaluationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RecordEvaluationResponse, _abc.Awaitable[_admin_pb2.RecordEvaluationResponse]]:
+        """Adds figures of a published copy to the run's curves. They change nothing else."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -75,6 +75,7 @@ class ReplicateHello(_message.Message):
     NUM_SHARDS_FIELD_NUMBER: _builtins.int
     TRANSFER_ID_FIELD_NUMBER: _builtins.int
     KEEPS_POSITIONS_FIELD_NUMBER: _builtins.int
+    KEEPS_CURVES_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """Run to follow."""
     standby_id: _builtins.str
@@ -99,6 +100,8 @@ class ReplicateHello(_message.Message):
     """Random and not 0 if the standby may open stripes, which are calls of Watch."""
     keeps_positions: _builtins.bool
     """True if the standby keeps the data positions; others are not sent any."""
+    keeps_curves: _builtins.bool
+    """True if the standby keeps the run's curves; others are not sent any."""
     @_builtins.property
     def held(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.FragmentVersion]:
         """The fragment versions that it holds."""
@@ -123,10 +126,11 @@ class ReplicateHello(_message.Message):
         num_shards: _builtins.int = ...,
         transfer_id: _builtins.int = ...,
         keeps_positions: _builtins.bool = ...,
+        keeps_curves: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_positions", b"keeps_positions", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applies_log", b"applies_log", "claim", b"claim", "held", b"held", "keeps_buffers", b"keeps_buffers", "keeps_curves", b"keeps_curves", "keeps_positions", b"keeps_positions", "newest_protocol_version", b"newest_protocol_version", "nonce", b"nonce", "num_shards", b"num_shards", "proof", b"proof", "protocol_version", b"protocol_version", "run_id", b"run_id", "standby_id", b"standby_id", "transfer_id", b"transfer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -172,6 +176,7 @@ class ReplicateResponse(_message.Message):
     CHALLENGE_FIELD_NUMBER: _builtins.int
     BUFFERS_FIELD_NUMBER: _builtins.int
     POSITIONS_FIELD_NUMBER: _builtins.int
+    CURVES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def record(self) -> Global___ReplicateRecord:
         """A round record; tensors follow."""
@@ -204,6 +209,10 @@ class ReplicateResponse(_message.Message):
     def positions(self) -> Global___PositionsPart:
         """A part of the newest data positions, between two records; not acknowledged."""
 
+    @_builtins.property
+    def curves(self) -> Global___PositionsPart:
+        """A part of the newest curves, likewise."""
+
     def __init__(
         self,
         *,
@@ -215,12 +224,13 @@ class ReplicateResponse(_message.Message):
         challenge: Global___ReplicateChallenge | None = ...,
         buffers: _buffers_pb2.FetchBuffersResponse | None = ...,
         positions: Global___PositionsPart | None = ...,
+        curves: Global___PositionsPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "curves", b"curves", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buffers", b"buffers", "challenge", b"challenge", "chunk", b"chunk", "curves", b"curves", "kind", b"kind", "positions", b"positions", "record", b"record", "run", b"run", "state", b"state", "tensor", b"tensor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge", "buffers", "positions"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["record", "tensor", "chunk", "run", "state", "challenge", "buffers", "positions", "curves"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -228,7 +238,7 @@ Global___ReplicateResponse: _TypeAlias = ReplicateResponse  # noqa: Y015
 
 @_typing.final
 class PositionsPart(_message.Message):
-    """A part of the file of data positions, as the store writes it."""
+    """A part of the file of data positions or of curves, as the store writes it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -12,7 +12,9 @@ from typing import Any, Final
 
 from decoupled_diloco.fault_points import wall
 from decoupled_diloco.rpc.plain import to_plain
+from decoupled_diloco.storage.curve_files import rows_of
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.curves import Curves
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Exposition, Source
@@ -31,7 +33,7 @@ class Sources:
         source: the current state of this process, shared with the metrics; read in the event loop.
         metrics: collects metric values in the event loop, and returns a function that renders them
             in a thread.
-        history: recent events, losses and weights.
+        history: recent events and weights.
         address: the advertised host:port of this synchronizer.
         peers: addresses of the other synchronizers.
         store: directory of the store.
@@ -60,6 +62,7 @@ def sample(sources: Sources) -> Callable[[], bytes]:
     """
     source, now, remembered = sources.source, wall(), sources.history.view()
     status, engine = source.status(), source.engine()
+    curves = Curves() if engine is None else engine.curves.current
     leader = _leader(sources, status)
     redis = None if sources.redis is None else _redis(sources.redis, source, engine)
     store_state, store_failure, published_s = "unknown", "", None
@@ -82,7 +85,10 @@ def sample(sources: Sources) -> Callable[[], bytes]:
             "store": _store(sources, store_state, store_failure),
             "published_s": published_s,  # None before this term's first round
             "shares": remembered.shares,
-            "losses": remembered.losses,
+            "losses": [(x.global_step, x.value) for x in curves.losses],
+            "evaluations": [
+                {"name": name, "points": rows_of(x)} for name, x in curves.evaluations.items()
+            ],
             "events": [dataclasses.asdict(x) for x in remembered.events],
         }
         return json.dumps(values, separators=(",", ":"), allow_nan=False).encode()

@@ -1,4 +1,4 @@
-"""Bounded history for the status page: recent events, losses and merge weights.
+"""Bounded history for the status page: recent events and merge weights.
 
 It receives journal events as they happen and keeps only as much as the page shows. The journal file
 has the full record.
@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -21,8 +21,6 @@ from synchronizer_server.http.sentences import sentence
 logger = logging.getLogger(__name__)
 
 MAX_EVENTS: Final = 80
-MAX_POINTS: Final = 512
-"""Maximum points of the loss curve. Beyond that, neighbouring points are merged."""
 MAX_LEFT_OUT: Final = 20
 """Maximum events about dropped contributions, kept separately so that they evict no others."""
 SHARE_ROUNDS: Final = 64
@@ -56,54 +54,12 @@ class HistoryView:
 
     Attributes:
         events: newest first.
-        losses: median training loss of the contributors, by global step.
         shares: each learner's mean share of the merge weight in recent rounds, from 0 to 1. A round
             without its contribution counts as 0.
     """
 
     events: tuple[Event, ...]
-    losses: tuple[tuple[int, float], ...]
     shares: Mapping[str, float]
-
-
-class LossCurve:
-    """Loss by global step, downsampled to a bounded number of points.
-
-    Args:
-        max_points: maximum number of points; must be even.
-    """
-
-    def __init__(self, max_points: int = MAX_POINTS) -> None:
-        self._max_points = max_points
-        self._points: list[tuple[int, float]] = []
-        self._stride = 1
-        self._open: list[tuple[int, float]] = []
-
-    def add(self, global_step: int, loss: float) -> None:
-        """Adds the loss of a round."""
-        self._open.append((global_step, loss))
-        if len(self._open) < self._stride:
-            return
-        self._points.append(_middle(self._open))
-        self._open.clear()
-        if len(self._points) >= self._max_points:
-            pairs = zip(self._points[::2], self._points[1::2], strict=True)
-            self._points = [_middle(pair) for pair in pairs]
-            self._stride *= 2
-
-    def truncate(self, global_step: int) -> None:
-        """Drops the points after a global step."""
-        self._points = [x for x in self._points if x[0] <= global_step]
-        self._open = [x for x in self._open if x[0] <= global_step]
-
-    def points(self) -> list[tuple[int, float]]:
-        """Returns the points by ascending global step, always including the newest round."""
-        return [*self._points, *([_middle(self._open)] if self._open else [])]
-
-
-def _middle(points: Sequence[tuple[int, float]]) -> tuple[int, float]:
-    """Merges points into one with the last step and the mean loss."""
-    return points[-1][0], sum(loss / len(points) for _, loss in points)
 
 
 class Shares:
@@ -180,7 +136,6 @@ class History:
         self._wall = wall
         self._clock = clock
         self._lock = threading.Lock()
-        self._curve = LossCurve()
         self._shares = Shares()
         self._store_failure = ""
         self._num_events = 0
@@ -206,7 +161,6 @@ class History:
             zero = self._wall() - self._clock()
             return HistoryView(
                 events=tuple(replace(x, time=round(zero + x.time, 3)) for x in events),
-                losses=tuple(self._curve.points()),
                 shares=self._shares.mean(),
             )
 
@@ -222,7 +176,6 @@ class History:
         if kind == "round":
             self._round(fields)
         elif kind == "start":
-            self._curve.truncate(fields["global_step"])
             self._store_failure = ""
         elif kind == "persist_failed":
             if self._store_failure == fields["reason"]:
@@ -239,8 +192,6 @@ class History:
         weights = dict(zip(fields["contributors"], fields["weights"], strict=True))
         if weights:  # a rolled-back fragment has no contributors
             self._shares.add(weights)
-        if fields["loss"] is not None:
-            self._curve.add(fields["global_step"], fields["loss"])
         for learner_id, reason in fields["dropped"].items():
             self._note(learner_id, f"was left out of a round: {reason}", self._left_out)
 

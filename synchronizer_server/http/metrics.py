@@ -167,6 +167,7 @@ class Metrics:
             _put_shards(sheet, status.shards)
             if status.role == "leading":
                 _put_rounds(sheet, status, before)
+                _put_curves(sheet, status.curves)
                 _put_learners(sheet, status, before)
                 self._put_shown(sheet, status.learners, before)
                 _put_replication(sheet, status)
@@ -273,6 +274,13 @@ def _put_rounds(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) ->
         sheet.put("diloco_pace_seconds", seconds, part=part)
 
 
+def _put_curves(sheet: Sheet, curves: pb.Curves) -> None:
+    for curve in curves.evaluations:
+        newest = curve.points[-1]
+        sheet.put("diloco_evaluation", newest.value, figure=curve.name)
+        sheet.put("diloco_evaluation_global_step", newest.global_step, figure=curve.name)
+
+
 def _put_learners(sheet: Sheet, status: pb.GetStatusResponse, before: Baseline) -> None:
     learners = status.learners
     by_state = Counter(x.state for x in learners)
@@ -357,6 +365,8 @@ def _put_data(sheet: Sheet, data: pb.DataStatus, before: Baseline) -> None:
 
 
 def _put_engine(sheet: Sheet, engine: Engine) -> None:
+    if losses := engine.curves.current.losses:
+        sheet.put("diloco_training_loss", losses[-1].value)
     """Adds the counters, histograms and health values that the status message lacks."""
     totals, timings, state = engine.totals, engine.timings, engine.core.state
     now = engine.deps.clock()

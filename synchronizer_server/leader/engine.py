@@ -26,6 +26,7 @@ from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.fragments.pending_pushes import PendingPushes
 from synchronizer_server.fragments.updates import UpdateHistory
 from synchronizer_server.leader.buffers import PublishedBuffers
+from synchronizer_server.leader.curves import RunCurves
 from synchronizer_server.leader.cuts import Cuts
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
@@ -100,10 +101,12 @@ class Engine:
         )
         self.recoveries = Recoveries(self.send_to, deps.journal)
         self.positions = DataPositions(deps, self.spawn)
+        self.curves = RunCurves(deps, self.spawn)
         self.snapshots = SnapshotCoordinator(
             deps,
             self.fragments,
             positions=self.positions.current,
+            curves=lambda: self.curves.current,
             handle=self.handle,
             send_all=self._send_all,
             spawn=self.spawn,
@@ -291,6 +294,8 @@ class Engine:
 
     def _publish(self, effect: fx.PublishRound) -> None:
         self.rounds.publish(effect)
+        summary = effect.summary
+        self.curves.on_round(summary.global_step, summary.fragment, self.rounds._loss(summary))
         assert self.layout is not None, "a round needs the layout"
         self.health.peers.on_published(effect.summary, self.layout)
         self.health.on_published(effect.summary)

@@ -14,6 +14,7 @@ from decoupled_diloco.storage.records import DAMAGE
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -38,6 +39,7 @@ class SnapshotCoordinator:
         deps: the engine's components.
         fragments: puts the model into a snapshot.
         positions: returns the position of each data shard.
+        curves: returns the run's curves.
         handle: feeds an event to the core.
         send_all: sends a message to every connected learner.
         spawn: starts a background task.
@@ -55,6 +57,7 @@ class SnapshotCoordinator:
         fragments: Fragments,
         *,
         positions: Callable[[], Positions],
+        curves: Callable[[], Curves],
         handle: Callable[[ev.Event], object],
         send_all: Callable[[pb.ReportResponse], None],
         spawn: Callable[[Coroutine[object, object, None]], object],
@@ -63,6 +66,7 @@ class SnapshotCoordinator:
         self._fragments = fragments
         self._positions = positions
         self._positions_at_cut = positions()
+        self._curves = curves
         self._handle = handle
         self._send_all = send_all
         self._spawn = spawn
@@ -244,6 +248,10 @@ class SnapshotCoordinator:
             if self._positions_at_cut.shards:
                 await committer.snapshot_runner.submit(
                     partial(committer.store.keep_positions, self._positions_at_cut, manifest.name)
+                )
+            if curves := self._curves().until(effect.global_step):
+                await committer.snapshot_runner.submit(
+                    partial(committer.store.keep_curves, curves, manifest.name)
                 )
             if self._deps.uploads is None:
                 await committer.snapshot_runner.submit(

@@ -75,6 +75,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
         newest_protocol_version=ours().newest_on_wire,
         warnings=engine.deps.warnings.to_messages(),
         sites=_sites(engine),
+        curves=engine.curves.sketch(),
     )
 
 

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -49,9 +49,11 @@ from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.handshake import Examiner
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.buffer_sets import BufferReceiver, BufferSet
+from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
+from decoupled_diloco.values.curves import Curves
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import StandbyFragments
@@ -67,6 +69,7 @@ from synchronizer_server.replication.warm_states import WarmStates
 from synchronizer_server.rpc.compatibility import LeaderSupport
 from synchronizer_server.runner import Runner
 from synchronizer_server.store.base import RoundStore, RunDescription
+from synchronizer_server.store.curves import CurveWriter
 from synchronizer_server.store.positions import Positions
 from synchronizer_server.store.run_layout import layout_from, with_settled_interval
 from synchronizer_server.tasks import first_of
@@ -76,9 +79,11 @@ logger = logging.getLogger(__name__)
 FIRST_MESSAGE_TIMEOUT_S: Final = ADMIN_DEADLINE_S
 SILENCE_TIMEOUT_S: Final = KEEPALIVE_INTERVAL_S + KEEPALIVE_TIMEOUT_S
 
+T = TypeVar("T")
+
 Call = grpc.aio.StreamStreamCall[Any, Any]
 
-_MAX_POSITIONS_BYTES: Final = 1 << 30
+_MAX_FILE_BYTES: Final = 1 << 30
 
 _Received = Transfer | BufferSet | Positions
 
@@ -138,7 +143,10 @@ class Follower:
         self._layout: Layout | None = None
         self._stager: RecordStager | None = None
         self._buffers: BufferReceiver | None = None
-        self._positions = bytearray()
+        self._file = bytearray()
+        self._curves: Curves | None = None
+        self._has_curves = asyncio.Event()
+        self._curve_writer = CurveWriter(store)
         self._progress, self._writing = ProgressReporter(), asyncio.Lock()
         self._stripes = DownloadStripes(STANDBY)
         self._large_tensor = asyncio.Event()
@@ -214,7 +222,7 @@ class Follower:
             if self._stager is not None:
                 self._stager.close()
             self.streaming, self._stager, self._buffers = False, None, None
-            self._positions.clear()
+            self._file.clear()
             await channel.close()
             self._on_change()
         raise await Examiner(parse_address(address), self._security).explain(failed)
@@ -238,7 +246,7 @@ class Follower:
             await self._write(call, pb.ReplicateRequest(received_bytes=num_bytes))
 
         # Receiving runs beside persisting, so that a slow disk does not delay the replica state.
-        jobs = [self._receive(call, due), self._keep(call, due)]
+        jobs = [self._receive(call, due), self._keep(call, due), self._keep_curves()]
         if support.takes_progress:
             jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
         if support.offers_stripes:
@@ -273,6 +281,14 @@ class Follower:
             else:
                 await self._persist(call, item)
             del item
+
+    async def _keep_curves(self) -> None:
+        """Writes the newest curves, beside the records, whose acknowledgements must not wait."""
+        while True:
+            await self._has_curves.wait()
+            self._has_curves.clear()
+            assert self._curves is not None, "set with the event"
+            await self._curve_writer.write(self._curves)
 
     async def _read_next(self, call: Call) -> pb.ReplicateResponse:
         """Reads with a limit between records, when the leader's periodic notice is due.
@@ -352,6 +368,7 @@ class Follower:
             newest_protocol_version=spoken.newest_on_wire,
             keeps_buffers=True,
             keeps_positions=True,
+            keeps_curves=True,
             applies_log=True,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,
@@ -441,7 +458,12 @@ class Follower:
             case "buffers":
                 return self._take_buffers(response.buffers)
             case "positions":
-                return await self._take_positions(response.positions)
+                return await self._take_file(response.positions, "data positions", Positions.decode)
+            case "curves":
+                curves = await self._take_file(response.curves, "curves", decode_curves)
+                if curves is not None:
+                    self._curves = curves
+                    self._has_curves.set()
             case "tensor":
                 stager.tensor(response.tensor)
                 if response.tensor.encoding.payload_bytes >= MIN_STRIPED_BYTES:
@@ -454,18 +476,21 @@ class Follower:
                     return await asyncio.to_thread(stager.decode)  # never behind the store
         return None
 
-    async def _take_positions(self, part: pb.PositionsPart) -> Positions | None:
-        self._positions += part.data
-        if len(self._positions) > _MAX_POSITIONS_BYTES:
-            raise malformed("the data positions are too large")
+    async def _take_file(
+        self, part: pb.PositionsPart, what: str, decode: Callable[[bytes], T]
+    ) -> T | None:
+        """Returns the content of the file that a part completes."""
+        self._file += part.data
+        if len(self._file) > _MAX_FILE_BYTES:
+            raise malformed(f"the {what} are too large")
         if not part.is_last:
             return None
-        data = bytes(self._positions)
-        self._positions.clear()
+        data = bytes(self._file)
+        self._file.clear()
         try:
-            return await asyncio.to_thread(Positions.decode, data)
+            return await asyncio.to_thread(decode, data)
         except DilocoError as error:
-            raise malformed(f"the data positions cannot be read: {error.message}") from error
+            raise malformed(f"the {what} cannot be read: {error.message}") from error
 
     def _take_buffers(self, part: buffers_pb2.FetchBuffersResponse) -> BufferSet | None:
         if part.WhichOneof("kind") == "header":

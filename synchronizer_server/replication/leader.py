@@ -7,6 +7,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
@@ -14,9 +15,11 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.wire import held_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.curve_files import encode_curves
 from decoupled_diloco.telemetry.logs import ChangeLogger
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1.synchronizer_pb2 import WatchRequest
+from decoupled_diloco.values.curves import Curves
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.fragments.commits import Persisted
 from synchronizer_server.replication.commit_barrier import CommitBarrier
@@ -87,6 +90,7 @@ class ReplicationLeader:
         self._damaged: set[int] = set()
         self._buffers: BufferSet | None = None
         self._positions: Positions | None = None
+        self._curves: Curves | None = None
         self._outboxes: dict[str, Outbox] = {}
         self._error: DilocoError | None = None
         self._limits = StreamLimits(refusals)
@@ -124,6 +128,12 @@ class ReplicationLeader:
     def send_positions(self, positions: Positions) -> None:
         """Queues the newest data positions for every standby that keeps them; never waits."""
         self._positions = positions
+        for outbox in self._outboxes.values():
+            outbox.wake()
+
+    def send_curves(self, curves: Curves) -> None:
+        """Queues the newest curves for every standby that keeps them; never waits."""
+        self._curves = curves
         for outbox in self._outboxes.values():
             outbox.wake()
 
@@ -283,7 +293,8 @@ class ReplicationLeader:
             protocol=protocol,
             applies_log=support.applies_log,
         )
-        sent_buffers = sent_positions = None
+        sent_buffers = None
+        sent_files: dict[str, object] = {}
         while not outbox.closed:
             if described is not self._description:
                 described = self._description
@@ -301,11 +312,8 @@ class ReplicationLeader:
                     yield pb.ReplicateResponse(buffers=part)
                     if (in_sync := outbox.take_state()) is not None:
                         yield state_message(in_sync=in_sync)
-            positions = self._positions if support.keeps_positions else None
-            if positions is not None and positions is not sent_positions:
-                sent_positions = positions
-                async for message in _with_notices(outbox, _parts_of(positions)):
-                    yield message
+            async for message in _with_notices(outbox, self._new_files(support, sent_files)):
+                yield message
             shipment = outbox.take(None if self._newest is None else self._newest.cut)
             if shipment is None:
                 await outbox.changed()
@@ -316,17 +324,30 @@ class ReplicationLeader:
                 async for message in sent:
                     yield message
 
+    async def _new_files(self, support: StandbySupport, sent: dict[str, object]) -> Messages:
+        """Yields the data positions and the curves, unless ``sent`` has them by their field."""
+        positions = self._positions if support.keeps_positions else None
+        if positions is not None and positions is not sent.get("positions"):
+            sent["positions"] = positions
+            for part in await _parts_of(positions.encode):
+                yield pb.ReplicateResponse(positions=part)
+        curves = self._curves if support.keeps_curves else None
+        if curves is not None and curves is not sent.get("curves"):
+            sent["curves"] = curves
+            for part in await _parts_of(partial(encode_curves, curves)):
+                yield pb.ReplicateResponse(curves=part)
+
     def _known(self) -> Persisted:
         assert self._newest is not None, "a record was sent"
         return self._newest
 
 
-async def _parts_of(positions: Positions) -> Messages:
-    data = await asyncio.to_thread(positions.encode)
-    for start in range(0, len(data), _PART_BYTES):
-        stop = start + _PART_BYTES
-        part = pb.PositionsPart(data=data[start:stop], is_last=stop >= len(data))
-        yield pb.ReplicateResponse(positions=part)
+async def _parts_of(encode: Callable[[], bytes]) -> list[pb.PositionsPart]:
+    data = await asyncio.to_thread(encode)
+    return [
+        pb.PositionsPart(data=data[at : at + _PART_BYTES], is_last=at + _PART_BYTES >= len(data))
+        for at in range(0, len(data), _PART_BYTES)
+    ]
 
 
 async def _with_notices(outbox: Outbox, messages: Messages) -> Messages:

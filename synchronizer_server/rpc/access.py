@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
-from decoupled_diloco.security.identity import Role, relay_id
+from decoupled_diloco.security.identity import Identity, Role, relay_id
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
@@ -35,6 +35,7 @@ class Rule:
 
     Attributes:
         roles: the roles that may call it.
+        viewer_prefix: how the name of a viewer must begin.
         learner_id_of: returns the learner that a message names; only that learner may send it.
             A relay names itself with its `relay_id`.
         relays: the roles that may pass on the messages of any learner.
@@ -49,6 +50,7 @@ class Rule:
     """
 
     roles: frozenset[Role]
+    viewer_prefix: str = ""
     learner_id_of: LearnerIdOf = lambda _: None
     relays: frozenset[Role] = frozenset()
     stripe_roles: frozenset[Role] = frozenset()
@@ -59,6 +61,11 @@ class Rule:
     large_chunks: type[pb.PushRequest] | None = None
     is_paced: bool = True
     begins: bool = False
+
+    def allows(self, peer: Identity) -> bool:
+        """Whether a peer may call the method."""
+        is_named = peer.role is not Role.VIEWER or peer.name.startswith(self.viewer_prefix)
+        return peer.role in self.roles and is_named
 
 
 def _field(message: pb.JoinRequest | pb.LeaseDataRequest | pb.LeaveRequest) -> str | None:
@@ -148,6 +155,13 @@ RULES: Final[dict[str, Rule]] = {
     _ADMIN + "TakeSnapshot": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "RollBackFragment": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "Promote": Rule(roles=OPERATORS, weight=HEAVY),
+    # Other viewers, such as a dashboard's, stay read-only.
+    _ADMIN + "RecordEvaluation": Rule(
+        roles=OPERATORS | {Role.VIEWER},
+        viewer_prefix="evaluator",
+        weight=HEAVY,
+        max_bytes=16 * 1024,
+    ),
     _REPLICATION + "Replicate": Rule(
         roles=_SYNCHRONIZERS, max_bytes=MAX_MESSAGE_BYTES, begins=True
     ),

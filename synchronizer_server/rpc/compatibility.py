@@ -33,6 +33,7 @@ class StandbySupport:
         protocol: the negotiated protocol version.
         keeps_buffers: whether it stores the model's buffers.
         keeps_positions: whether it stores the data positions.
+        keeps_curves: whether it stores the run's curves.
         applies_log: whether it takes log entries. Otherwise it needs whole states, and records
             with SHA-256 digests.
     """
@@ -40,6 +41,7 @@ class StandbySupport:
     protocol: int
     keeps_buffers: bool
     keeps_positions: bool
+    keeps_curves: bool
     applies_log: bool
 
     @classmethod
@@ -52,6 +54,7 @@ class StandbySupport:
             protocol=agree(theirs, us="the leader", them=f"standby {hello.standby_id}"),
             keeps_buffers=hello.keeps_buffers,
             keeps_positions=hello.keeps_positions,
+            keeps_curves=hello.keeps_curves,
             applies_log=hello.applies_log,
         )
 

@@ -80,8 +80,10 @@ class _Call:
         """
         if self.peer is None or (may_be_stripe and self.peer.role in self.rule.stripe_roles):
             return
-        if self.peer.role not in self.rule.roles:
+        if not self.rule.allows(self.peer):
             roles = " or ".join(sorted(self.rule.roles)) or "no role"
+            if self.rule.viewer_prefix:
+                roles += f" (whose name begins with {self.rule.viewer_prefix!r})"
             raise DilocoError(
                 Reason.PERMISSION_DENIED,
                 f"{self.peer} may not call {self.method}, which is for {roles}: call it with a "

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import agree, protocol_range
+from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import MAX_PLAIN_ENTRIES, packed
 from decoupled_diloco.rpc.wire import tensors_to
@@ -37,6 +40,7 @@ class AdminService(rpc.AdminServiceServicer):
         self._engine = engine
         self._joins = joins
         self._operators = OperatorHandler(engine)
+        self._listing_curves = asyncio.Lock()
         self._once = IdempotentRequests()
         self._listed: tuple[Layout | None, pb.GetRunResponse] = None, pb.GetRunResponse()
 
@@ -48,7 +52,7 @@ class AdminService(rpc.AdminServiceServicer):
         self, request: pb.GetStatusRequest, context: Context
     ) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
-        return await answer(context, self._get_status())
+        return await answer(context, self._get_status(request))
 
     async def SetQuorum(
         self, request: pb.SetQuorumRequest, context: Context
@@ -78,12 +82,29 @@ class AdminService(rpc.AdminServiceServicer):
         """Refuses the call: a synchronizer without peers is always the leader."""
         await refuse(context, DilocoError(Reason.LEADS_ALREADY, _NO_PEERS))
 
+    async def RecordEvaluation(
+        self, request: pb.RecordEvaluationRequest, context: Context
+    ) -> pb.RecordEvaluationResponse:
+        """Adds the figures of a published copy to the run's curves."""
+        return await answer(context, self._record(request))
+
     def status(self) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
         return status_message(self._engine, self._joins.labels)
 
-    async def _get_status(self) -> pb.GetStatusResponse:
-        return self.status()
+    async def _get_status(self, request: pb.GetStatusRequest) -> pb.GetStatusResponse:
+        status = self.status()
+        if request.lists_curves:
+            async with self._listing_curves:  # One thread at most competes with the event loop.
+                status.curves.CopyFrom(
+                    await asyncio.to_thread(curves_to, self._engine.curves.current)
+                )
+        return status
+
+    async def _record(self, request: pb.RecordEvaluationRequest) -> pb.RecordEvaluationResponse:
+        if self._engine.closed:  # A follower may own the store by now.
+            raise self._engine.close_error
+        return await self._engine.curves.record(request)
 
     async def _take_snapshot(self, request: pb.TakeSnapshotRequest) -> pb.TakeSnapshotResponse:
         name = await self._engine.snapshots.take(check_id(request.request_id, "request_id"))

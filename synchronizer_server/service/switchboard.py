@@ -138,6 +138,7 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
     DrainLearner = _forwarded("DrainLearner")
     TakeSnapshot = _forwarded("TakeSnapshot")
     RollBackFragment = _forwarded("RollBackFragment")
+    RecordEvaluation = _forwarded("RecordEvaluation")
 
     async def GetStatus(
         self, request: admin_pb2.GetStatusRequest, context: Context

@@ -13,6 +13,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.run_identity import UID_KEY
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.versions import Version
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.logs import Cut, Logs
@@ -187,6 +188,20 @@ class RoundStore(Protocol):
 
         Raises:
             DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``, ``STORE_REMOVED``; the old ones stay.
+        """
+
+    def read_curves(self, snapshot: SnapshotName | None = None) -> Curves | None:
+        """Returns the curves of the store or of a snapshot; None without any.
+
+        Raises:
+            DilocoError: ``STORE_CORRUPT``, ``STORE_TOO_NEW``, ``STORAGE_FAILED``.
+        """
+
+    def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
+        """Replaces the curves of the store or of a pinned snapshot. It may run beside commits.
+
+        Raises:
+            DilocoError: ``DISK_FULL``, ``STORAGE_FAILED``; the old ones stay.
         """
 
     def pin(self, cut: Cut) -> None:

@@ -4,6 +4,7 @@
     PATH/group-000/lock                                        held by the single writer
     PATH/group-000/buffers.bin                                 the model's buffers, if it has any
     PATH/group-000/positions.json                              the position of each data shard
+    PATH/group-000/curves.json                                 training losses and evaluations
     PATH/group-000/first-install/                              there until a standby has a record
     PATH/group-000/term-00000001/round-0000000123.json         round record
     PATH/group-000/term-00000001/fragment-0003-0000000099.safetensors     checkpoint
@@ -36,6 +37,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -47,11 +49,13 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.snapshots import SnapshotName, pending_restore
 from decoupled_diloco.storage.store_format import RESTORING_FILE
+from decoupled_diloco.values.curves import Curves
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
@@ -176,6 +180,7 @@ class DiskStore(RoundStore):
         # The tip's states, for repairs. Weak, or a standby that catches up would hold two models.
         self._states = weakref.WeakValueDictionary[int, FragmentState]()
         self.originals: Originals = {}
+        self._curves_lock = threading.Lock()
         make_directory(self._paths.directory)
         self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
         try:
@@ -516,6 +521,23 @@ class DiskStore(RoundStore):
         self._check_there()
         write_durably(self._paths.positions, data)
         self.originals[self._paths.positions] = (data,)
+
+    # -- curves -----------------------------------------------------------------------------------
+
+    def read_curves(self, snapshot: SnapshotName | None = None) -> Curves | None:
+        """See ``RoundStore.read_curves``."""
+        path = self._snapshots.curves_path(snapshot) if snapshot else self._paths.curves
+        # A standby that takes over may still be writing the last curves that it received.
+        with self._curves_lock, storage_errors(path):
+            return read_file(path, decode_curves) if path.exists() else None
+
+    def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
+        """See ``RoundStore.keep_curves``."""
+        if snapshot is not None:
+            write_durably(self._snapshots.curves_path(snapshot), encode_curves(curves))
+            return
+        with self._curves_lock:
+            write_durably(self._paths.curves, encode_curves(curves))
 
     # -- snapshots --------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_files import LogEntry
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
 from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.curves import Curves
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import (
     NO_ENTRIES,
@@ -83,6 +84,7 @@ class MemoryStore(RoundStore):
         self._restored: SnapshotName | None = None
         self._buffers: BufferSet | None = None
         self._positions: dict[SnapshotName | None, Positions] = {}
+        self._curves: dict[SnapshotName | None, Curves] = {}
 
     @property
     def _tip(self) -> RoundRecord | None:
@@ -194,6 +196,14 @@ class MemoryStore(RoundStore):
     def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
         """See ``RoundStore.keep_positions``."""
         self._positions[snapshot] = positions
+
+    def read_curves(self, snapshot: SnapshotName | None = None) -> Curves | None:
+        """See ``RoundStore.read_curves``."""
+        return self._curves.get(snapshot)
+
+    def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
+        """See ``RoundStore.keep_curves``."""
+        self._curves[snapshot] = curves
 
     def pin(self, cut: Cut) -> None:
         """See ``RoundStore.pin``."""

@@ -31,6 +31,7 @@ class StorePaths:
         run: file of the run's description.
         buffers: file of the model's persistent buffers.
         positions: file of the data shards' positions.
+        curves: file of the run's curves.
         lock: the writer's lock file.
         unfinished: an empty directory that exists during the first install.
         snapshots: directory of the snapshots of the whole fleet.
@@ -42,6 +43,7 @@ class StorePaths:
         self.run = root / names.RUN_FILE
         self.buffers = self.directory / names.BUFFERS_FILE
         self.positions = self.directory / names.POSITIONS_FILE
+        self.curves = self.directory / names.CURVES_FILE
         self.lock = self.directory / "lock"
         self.unfinished = self.directory / "first-install"
         self.snapshots = snapshots or root / SNAPSHOTS
@@ -87,7 +89,7 @@ class StorePaths:
 
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
-        for file in (self.buffers, self.positions):
+        for file in (self.buffers, self.positions, self.curves):
             if (draft := file.with_name(file.name + TEMPORARY_SUFFIX)).exists():
                 yield draft
         for directory in [self.root, *(path for _, path in self.terms())]:

@@ -7,6 +7,7 @@
     PATH/snapshots/TERM.STEP/run.json                         the run's description
     PATH/snapshots/TERM.STEP/buffers.bin                      the model's buffers, if it has any
     PATH/snapshots/TERM.STEP/positions.json                   the position of each data shard
+    PATH/snapshots/TERM.STEP/curves.json                      training losses and evaluations
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
     PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
 
@@ -39,6 +40,7 @@ from decoupled_diloco.storage.snapshots import (
 )
 from decoupled_diloco.storage.store_format import (
     BUFFERS_FILE,
+    CURVES_FILE,
     POSITIONS_FILE,
     RUN_FILE,
     record_name,
@@ -213,6 +215,10 @@ class DiskSnapshots:
     def positions_path(self, name: SnapshotName) -> Path:
         """Returns the path of the data positions in a snapshot. The file may not exist."""
         return self._directory(name) / POSITIONS_FILE
+
+    def curves_path(self, name: SnapshotName) -> Path:
+        """Returns the path of the run's curves in a snapshot. The file may not exist."""
+        return self._directory(name) / CURVES_FILE
 
     def put_back(self, name: SnapshotName, envelope: Envelope) -> None:
         """Links the files of a snapshot's record back into the store.

@@ -1,11 +1,11 @@
-// The loss curve: plain SVG, redrawn when the points or the page width change.
+// A curve: plain SVG, redrawn when the points or the page width change.
 
 import { count, loss as lossText } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const HEIGHT = 240;
 const EDGE = { left: 52, right: 14, top: 14, bottom: 26 };
-// Learners may report extreme losses, which must not break or hang the drawing.
+// Learners and evaluators may report extreme values, which must not break or hang the drawing.
 const LARGEST = 1e100;
 const SMALLEST_SPAN = 1e-6;
 
@@ -49,22 +49,24 @@ function rounded([low, high]) {
 
 const tame = ([step, loss]) => [step, Math.max(-LARGEST, Math.min(LARGEST, loss))];
 
-let drawn = "";
-let shown = null; // the drawn points and scales, for the hover label
-let pointed = null; // the pointer's position, in pixels from the left
+// For each SVG element: a key of what is drawn, its points and scales for the hover label, and the
+// pointer's position in pixels from the left.
+const charts = new WeakMap();
 
-export function draw(svg, all) {
+export function draw(svg, all, empty) {
+  if (!charts.has(svg)) listen(svg);
+  const chart = charts.get(svg);
   const points = all.map(tame);
   const width = Math.max(svg.clientWidth, 200);
   const last = points.at(-1) ?? [0, 0];
   const key = `${width} ${points.length} ${points[0]} ${last}`;
-  if (key === drawn) return;
-  drawn = key;
-  shown = null;
+  if (key === chart.drawn) return;
+  chart.drawn = key;
+  chart.shown = null;
   svg.setAttribute("viewBox", `0 0 ${width} ${HEIGHT}`);
   if (!points.length) {
     svg.replaceChildren(
-      node("text", { x: width / 2, y: HEIGHT / 2, class: "empty" }, "no losses yet"),
+      node("text", { x: width / 2, y: HEIGHT / 2, class: "empty" }, empty),
     );
     return;
   }
@@ -82,8 +84,8 @@ export function draw(svg, all) {
     node("polyline", { points: path, class: "line" }),
     node("circle", { cx: ends[1], cy: y(last[1]).toFixed(1), r: 4, class: "dot" }),
   );
-  shown = { points, x, y, width };
-  point(svg, pointed);
+  chart.shown = { points, x, y, width };
+  point(svg, chart.pointed);
 }
 
 function axes({ x, y, width, low, high, firstStep, lastStep }) {
@@ -105,12 +107,13 @@ function axes({ x, y, width, low, high, firstStep, lastStep }) {
   return parts;
 }
 
-// Shows the loss at the step under the pointer; null hides it.
+// Shows the value at the step under the pointer; null hides it.
 function point(svg, at) {
-  pointed = at;
+  const chart = charts.get(svg);
+  chart.pointed = at;
   svg.querySelector(".probe")?.remove();
-  if (at === null || shown === null) return;
-  const { points, x, y, width } = shown;
+  if (at === null || chart.shown === null) return;
+  const { points, x, y, width } = chart.shown;
   const far = ([step]) => Math.abs(x(step) - at);
   const nearest = points.reduce((best, one) => (far(one) < far(best) ? one : best));
   const left = x(nearest[0]);
@@ -124,9 +127,12 @@ function point(svg, at) {
   svg.append(group);
 }
 
-export function listen(svg) {
+function listen(svg) {
+  const chart = { drawn: "", shown: null, pointed: null };
+  charts.set(svg, chart);
   svg.addEventListener("pointermove", (event) => {
     const box = svg.getBoundingClientRect();
+    const { shown } = chart;
     if (box.width && shown) point(svg, ((event.clientX - box.left) / box.width) * shown.width);
   });
   svg.addEventListener("pointerleave", () => point(svg, null));

@@ -1,7 +1,6 @@
 // Keeps a connection to /events, renders each frame, and shows when the frames stop.
 
 import { byId, setText } from "./dom.js";
-import { draw, listen } from "./curve.js";
 import { show } from "./sections.js";
 import { duration } from "./format.js";
 
@@ -73,8 +72,7 @@ document.addEventListener("visibilitychange", () => {
   if (document.hidden) source?.close();
   else connect();
 });
-window.addEventListener("resize", () => seen && draw(byId("loss"), seen.losses));
-listen(byId("loss"));
+window.addEventListener("resize", () => seen && show(seen));
 
 connect();
 setInterval(watch, 500);

@@ -25,13 +25,13 @@ export function show(seen) {
   const status = seen.status;
   const leads = status.role === "leading";
   // A standby knows the global step and the versions, but nothing about the learners.
-  for (const id of ["figures", "loss-section", "learner-section", "round-section"]) {
+  for (const id of ["figures", "curve-section", "learner-section", "round-section"]) {
     byId(id).hidden = !leads;
   }
   const parts = [
-    showHead, showHealth, showProgress, showWarnings, showWaits, showLosses, showLearners,
-    showSites, showRounds, showFragments, showShards, showSynchronizers, showStorage, showData,
-    showEvents,
+    showHead, showHealth, showProgress, showWarnings, showWaits, showEvaluations, showLosses,
+    showLearners, showSites, showRounds, showFragments, showShards, showSynchronizers, showStorage,
+    showData, showEvents,
   ];
   const failures = [];
   for (const part of parts) {
@@ -92,6 +92,9 @@ function tokensText(status) {
 
 function stepsText(status) {
   const total = status.total_global_steps;
+  if (!total && status.state === "running" && status.seconds_left) {
+    return `global steps, about ${duration(status.seconds_left)} to the trainers' limit`;
+  }
   if (!total) return "global steps, no limit";
   const done = percent(Math.min(status.global_step / total, 1));
   const text = `of ${count(total)} global steps, ${done}`;
@@ -165,17 +168,44 @@ function recentLoss(status) {
   return losses.sort((a, b) => a - b)[losses.length >> 1];
 }
 
+function newChart() {
+  const chart = make("div", "chart");
+  const svg = document.createElementNS(byId("loss").namespaceURI, "svg");
+  svg.setAttribute("class", "curve");
+  svg.setAttribute("role", "img");
+  chart.append(make("h2"), make("p", "note"), svg);
+  return chart;
+}
+
+function showEvaluations(seen) {
+  const parent = byId("evaluations");
+  const entries = seen.evaluations.map((curve) => [curve.name, curve]);
+  fill(parent, entries, newChart, (chart, { name, points }) => {
+    const [title, note, svg] = chart.children;
+    const [at, tokens, value] = points.at(-1);
+    const shown = value === null ? "not finite" : loss(value, 4);
+    setText(title, name);
+    setText(note, `${shown} for the shared model at global step ${count(at)}, after ${count(tokens)} tokens`);
+    setTone(note, value === null ? BAD : "");
+    svg.setAttribute("aria-label", `${name}: ${note.textContent}`);
+  });
+  // Each chart takes room from the others, so they are drawn once all are there.
+  seen.evaluations.forEach(({ points }, i) => {
+    const finite = points.filter((x) => x[2] !== null).map(([at, , value]) => [at, value]);
+    draw(parent.children[i].lastChild, finite, "no finite value yet");
+  });
+}
+
 function showLosses(seen, status) {
   const last = seen.losses.at(-1);
   setText(
     byId("loss-note"),
     last
       ? `${loss(recentLoss(status) ?? last[1], 4)} nats per token at global step ` +
-          `${count(last[0])}, the median of recent steps; the curve shows each round's ` +
-          "contributors since this synchronizer began to lead"
+          `${count(last[0])}, the median of the learners' recent steps`
       : "shown once learners contribute and report a loss",
   );
-  draw(byId("loss"), seen.losses);
+  draw(byId("loss"), seen.losses, "no losses yet");
 }
 
 function wanted(round, status) {

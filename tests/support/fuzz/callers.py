@@ -93,7 +93,7 @@ class Callers:
             return self.plaintext
         rule = RULES[path_of(method)]
         speaker = rule.learner_id_of(messages[0])
-        right = [x for x in IDENTITIES if x.role in rule.roles and speaker in {None, _id_of(x)}]
+        right = [x for x in IDENTITIES if rule.allows(x) and speaker in {None, _id_of(x)}]
         if right and rng.random() < RIGHT_SHARE:
             return self._known[rng.choice(right)]
         return self._known[rng.choice(IDENTITIES)]
@@ -117,7 +117,8 @@ def owed(caller: Caller, method: MethodDescriptor, messages: Sequence[bytes]) ->
     rule = RULES[path_of(method)]
     message = decoded(GetMessageClass(method.input_type), messages[0]) if messages else None
     may_be_stripe = message is None or is_for_stripes(message)
-    if caller.identity.role not in rule.roles | (rule.stripe_roles if may_be_stripe else set()):
+    is_stripe = may_be_stripe and caller.identity.role in rule.stripe_roles
+    if not (is_stripe or rule.allows(caller.identity)):
         return Reason.PERMISSION_DENIED
     speaker = None if message is None else rule.learner_id_of(message)
     return None if speaker in {None, _id_of(caller.identity)} else Reason.IDENTITY_MISMATCH

@@ -295,6 +295,15 @@ class Sequences:
     def promote(self) -> list[Message]:
         return [admin_pb2.PromoteRequest(request_id=self._request_id(), lost_hub=True)]
 
+    def record_evaluation(self) -> list[Message]:
+        state = self._look.protected
+        values = {"loss": self._rng.random(), "accuracy": self._rng.random()}
+        return [
+            admin_pb2.RecordEvaluationRequest(
+                term=state.term, global_step=state.committed, values=values
+            )
+        ]
+
     def replicate(self) -> list[Message]:
         hello = replication_pb2.ReplicateHello(
             run_id=self._world.settings.run_id, standby_id=f"standby-{self._rng.randrange(2)}",
@@ -345,6 +354,7 @@ BUILDERS: Final[dict[str, Callable[[Sequences], list[Message]]]] = {
     "TakeSnapshot": Sequences.take_snapshot,
     "RollBackFragment": Sequences.roll_back_fragment,
     "Promote": Sequences.promote,
+    "RecordEvaluation": Sequences.record_evaluation,
     "Replicate": Sequences.replicate,
     "Own": Sequences.own,
     "Probe": Sequences.probe,

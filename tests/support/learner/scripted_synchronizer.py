@@ -295,6 +295,7 @@ class ScriptedSynchronizer(
         raise NotImplementedError
 
     GetStatus = SetQuorum = DrainLearner = TakeSnapshot = RollBackFragment = Promote = Recover
+    RecordEvaluation = Recover
 
     # -- inside --------------------------------------------------------------------------
 

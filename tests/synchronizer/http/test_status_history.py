@@ -18,7 +18,6 @@ from synchronizer_server.http.history import (
     MAX_LEFT_OUT,
     SHARE_ROUNDS,
     History,
-    LossCurve,
 )
 from synchronizer_server.http.sentences import sentence
 from tests.support.messages import lines_mention, log_lines, mentions
@@ -53,37 +52,6 @@ def test_page_times_follow_the_injected_wall_clock(
     history.record("seeded", {})
     [event] = history.view().events
     assert event.time == pytest.approx(time.time() + 10800.0, abs=60.0)
-
-
-def test_a_curve_keeps_first_and_newest_in_a_bounded_number_of_points() -> None:
-    curve = LossCurve(8)
-    for step in range(1, 1001):
-        curve.add(step, float(step))
-        points = curve.points()
-        assert len(points) <= 8
-        assert points[-1][0] == step, "the newest round is in"
-    steps = [step for step, _ in curve.points()]
-    assert steps == sorted(set(steps))
-    assert steps[0] <= 1000 / 4, "the beginning is still there"
-    for step, loss in curve.points():
-        assert step - 1000 / 4 <= loss <= step, "a point is a mean of the rounds up to its step"
-
-
-def test_a_truncated_curve_drops_later_points() -> None:
-    curve = LossCurve(8)
-    for step in range(1, 31):
-        curve.add(step, 1.0)
-    curve.truncate(12)
-    assert all(step <= 12 for step, _ in curve.points())
-    curve.add(13, 0.5)
-    assert curve.points()[-1][0] == 13
-
-
-def test_absurd_losses_become_no_number_that_json_cannot_hold() -> None:
-    curve = LossCurve(2)
-    for step in range(9):
-        curve.add(step, 1.7e308)
-    assert all(loss < float("inf") for _, loss in curve.points())
 
 
 def test_the_share_in_the_weight_is_a_mean_over_the_last_rounds() -> None:

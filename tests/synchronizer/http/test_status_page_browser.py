@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -87,6 +88,34 @@ async def test_the_page_shows_the_fleet_updates_and_runs_no_learner_markup(
         await hostile.step()
         await tab.until(shows("#rounds", HOSTILE) + " || " + shows("#rounds", "learner-10"))
         assert tab.problems == [], "no error, no dialog, nothing that the policy had to refuse"
+
+
+async def test_the_page_leads_with_the_evaluations_and_shows_names_as_text(
+    tmp_path: Path, tab: Tab
+) -> None:
+    async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
+        (a,) = await fleet.seeded("a")
+        await tab.open(viewer.page.url)
+        for step in range(1, 9):
+            await a.step(loss=2.1 + 3 / step)
+            await a.push(await a.expect("pull"))
+            await fleet.committed_is(step)
+            values = {"held-out loss": 2 + 4 / step, HOSTILE: step / 10 if step < 8 else math.nan}
+            await fleet.admin.RecordEvaluation(
+                admin_pb2.RecordEvaluationRequest(
+                    term=1, global_step=step, num_tokens=64 * step, values=values
+                )
+            )
+        await tab.until(
+            shows("main > :first-child", "2.5000 for the shared model at global step 8")
+        )
+        charts = "[...document.querySelectorAll('#evaluations .chart')]"
+        drawn = "x => [x.firstChild.textContent, x.querySelector('.line').points.length]"
+        assert await tab.ask(f"{charts}.map({drawn})") == [[HOSTILE, 7], ["held-out loss", 8]]
+        assert "not finite" in await tab.text("#evaluations .note")
+        assert 'diloco_evaluation{figure="held-out loss"} 2.5' in (await viewer.get("metrics"))[1]
+        keep("curves", await tab.picture())
+        assert tab.problems == []
 
 
 async def test_the_page_shows_warnings_and_does_not_overstate(tmp_path: Path, tab: Tab) -> None:

@@ -1,0 +1,72 @@
+"""The file that holds a run's curves, in a store and in its snapshots."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+from typing import Any
+
+from decoupled_diloco.errors import UsageError
+from decoupled_diloco.storage.records import corrupt, require_keys
+from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
+from decoupled_diloco.values.curves import Curve, Curves, Point, check_names
+
+
+def encode_curves(curves: Curves) -> bytes:
+    """Returns the bytes of the file."""
+    return seal(
+        {
+            "format": STORE_FORMAT,
+            "term": curves.term,
+            "restored_term": curves.restored_term,
+            "losses": curves.losses,
+            "evaluations": [[name, rows_of(curve)] for name, curve in curves.evaluations.items()],
+        }
+    )
+
+
+def rows_of(curve: Curve) -> list[tuple[int, int, float | None]]:
+    """Returns global step, tokens and value of each point. JSON has no NaN, which becomes None."""
+    return [(x.global_step, x.num_tokens, None if math.isnan(x.value) else x.value) for x in curve]
+
+
+def decode_curves(data: bytes) -> Curves:
+    """Validates the bytes of the file.
+
+    Raises:
+        DilocoError: STORE_CORRUPT, STORE_TOO_NEW.
+    """
+    content = require_keys(unseal(data), {"term", "restored_term", "losses", "evaluations"})
+    try:
+        curves = Curves(
+            term=_count(content["term"]),
+            restored_term=_count(content["restored_term"]),
+            losses=_curve(content["losses"]),
+            evaluations={name: _curve(rows) for name, rows in content["evaluations"]},
+        )
+        check_names(curves.evaluations)
+    except (ValueError, TypeError, OverflowError, UsageError) as error:
+        raise corrupt(f"its curves are malformed ({error})") from error
+    if not all(curves.evaluations.values()) or any(math.isnan(x.value) for x in curves.losses):
+        raise corrupt("its curves lack values")
+    return curves
+
+
+def _curve(rows: list[list[Any]]) -> Curve:
+    curve = tuple(_point(*row) for row in rows)
+    if any(a.global_step >= b.global_step for a, b in pairwise(curve)):
+        raise ValueError("the steps do not ascend")
+    return curve
+
+
+def _point(step: object, num_tokens: object, value: object, num_rounds: object = 1) -> Point:
+    if not isinstance(value, float | int | None):
+        raise TypeError("a value is no number")
+    number = math.nan if value is None else float(value)
+    return Point(_count(step), _count(num_tokens), number, _count(num_rounds, least=1))
+
+
+def _count(value: object, least: int = 0) -> int:
+    if type(value) is not int or not least <= value < 1 << 63:
+        raise ValueError("a number is out of range")
+    return value

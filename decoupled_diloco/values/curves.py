@@ -1,0 +1,148 @@
+"""A run's training loss and evaluations by global step, thinned to a bounded size."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import groupby
+from typing import Final, NamedTuple
+
+from decoupled_diloco.errors import Reason, UsageError
+
+MAX_NAMES: Final = 32
+"""The most names of evaluations in one run."""
+MAX_NAME_LENGTH: Final = 64
+MAX_LOSSES: Final = 512
+"""The most points of the training loss."""
+MAX_EVALUATIONS: Final = 256
+"""The most points of one name."""
+
+
+class Point(NamedTuple):
+    """One value of a curve.
+
+    Attributes:
+        global_step: that of the evaluated copy, or of the last round in a mean.
+        num_tokens: the tokens that the run had trained by then.
+        value: NaN for an evaluation that was not finite.
+        num_rounds: the rounds of which a training loss is the mean.
+    """
+
+    global_step: int
+    num_tokens: int
+    value: float
+    num_rounds: int = 1
+
+
+Curve = tuple[Point, ...]
+"""Points by ascending global step."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Curves:
+    """All curves of a run at one moment.
+
+    Attributes:
+        term: the term in which they were last changed.
+        restored_term: the first term after the run's last restore of a snapshot; 0 without one.
+        losses: the median training loss of each round's contributors.
+        evaluations: the figures of the published model, by name.
+    """
+
+    term: int = 0
+    restored_term: int = 0
+    losses: Curve = ()
+    evaluations: Mapping[str, Curve] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.losses or self.evaluations)
+
+    def with_loss(self, point: Point) -> Curves:
+        """Adds the finite loss of the next round. Each point is the mean of equally many rounds."""
+        losses = (*self.losses, point)
+        if len(losses) > MAX_LOSSES:
+            return replace(self, losses=averaged(losses, MAX_LOSSES))
+        return replace(self, losses=losses[:-2] + _means(losses[-2:], _width(losses, MAX_LOSSES)))
+
+    def with_evaluation(self, step: int, num_tokens: int, values: Mapping[str, float]) -> Curves:
+        """Adds figures. A curve's past never changes, so it ignores a step before its newest.
+
+        Raises:
+            UsageError: as `check_names`.
+        """
+        check_names({*self.evaluations, *values})
+        evaluations = dict(self.evaluations)
+        for name, value in sorted(values.items()):
+            curve = evaluations.get(name, ())
+            if not curve or curve[-1].global_step <= step:
+                point = Point(step, num_tokens, value if math.isfinite(value) else math.nan)
+                evaluations[name] = sampled((*_until(curve, step - 1), point), MAX_EVALUATIONS)
+        return replace(self, evaluations=evaluations)
+
+    def until(self, global_step: int) -> Curves:
+        """Cuts off the points after a global step."""
+        cut = {name: _until(curve, global_step) for name, curve in self.evaluations.items()}
+        evaluations = {name: curve for name, curve in cut.items() if curve}
+        return replace(self, losses=_until(self.losses, global_step), evaluations=evaluations)
+
+
+def check_names(names: Collection[object]) -> None:
+    """Validates the names of a run's evaluations.
+
+    Raises:
+        UsageError: CONFIG_INVALID.
+    """
+    for name in names:
+        is_text = isinstance(name, str) and name.strip() and name.isprintable()
+        if not is_text or len(str(name)) > MAX_NAME_LENGTH:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"{ascii(name)[: 2 * MAX_NAME_LENGTH]} cannot name an evaluation; use 1 to "
+                f"{MAX_NAME_LENGTH} printable characters",
+            )
+    if len(names) > MAX_NAMES:
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"the run's evaluations would have {len(names)} names, and the limit is {MAX_NAMES}; "
+            "record fewer figures, under the names that `diloco status` shows",
+        )
+
+
+def averaged(curve: Curve, most: int) -> Curve:
+    """Joins neighbouring points into their mean, so that at most ``most`` remain."""
+    return curve if len(curve) <= most else _means(curve, _width(curve, most))
+
+
+def sampled(curve: Curve, most: int) -> Curve:
+    """Keeps at most ``most`` of the points, evenly spaced, with the first and the newest."""
+    if len(curve) <= most:
+        return curve
+    width = _width(curve, most - 1)
+    firsts = (next(points) for _, points in groupby(curve[:-1], lambda x: x.global_step // width))
+    return (*firsts, curve[-1])
+
+
+def _width(curve: Curve, most: int) -> int:
+    """Returns the power of two whose multiples cut a curve's steps into at most ``most`` parts."""
+    first, last, width = curve[0].global_step, curve[-1].global_step, 1
+    while last // width - first // width >= most:
+        width *= 2
+    return width
+
+
+def _means(curve: Curve, width: int) -> Curve:
+    return tuple(_mean(list(x)) for _, x in groupby(curve, lambda x: x.global_step // width))
+
+
+def _mean(points: list[Point]) -> Point:
+    num_rounds, values = sum(x.num_rounds for x in points), [x.value for x in points]
+    mean = sum(x.value * (x.num_rounds / num_rounds) for x in points)
+    # Rounding could carry the mean of the largest floats to infinity.
+    return points[-1]._replace(
+        value=min(max(mean, min(values)), max(values)), num_rounds=num_rounds
+    )
+
+
+def _until(curve: Curve, global_step: int) -> Curve:
+    return tuple(point for point in curve if point.global_step <= global_step)

@@ -1,0 +1,147 @@
+"""Keeps the run's curves, and hands them to the store and the standbys.
+
+No decision reads them, and no round waits for them: they are written beside the store's runner.
+An evaluation is stored before it is confirmed. Training losses are stored once per full sync.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import replace
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.rpc.curves import curves_to
+from decoupled_diloco.rpc.wire import malformed
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.values.curves import Curves, Point, averaged, sampled
+from synchronizer_server.core.data.records import WentBack
+from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.fragments import Spawn
+from synchronizer_server.store.curves import CurveWriter
+
+logger = logging.getLogger(__name__)
+
+_SKETCH_POINTS: Final = 24
+_LOSSES_EVERY_S: Final = 2.0
+"""The shortest time between two writes for the training loss alone."""
+_POINTS_PER_S: Final = 4000
+"""Bounds the rate of writing, so that no evaluator can load the disk or the link to a standby."""
+_CONFIRM_S: Final = 5.0
+"""An evaluation is confirmed after this time even if the store hangs."""
+
+
+class RunCurves:
+    """The curves during one term.
+
+    Args:
+        deps: the engine's components.
+        spawn: starts a task that ends with the term.
+
+    Attributes:
+        current: the curves now. The object never changes, so any thread may read it.
+    """
+
+    def __init__(self, deps: Dependencies, spawn: Spawn) -> None:
+        self._deps = deps
+        self._spawn = spawn
+        self._writer = CurveWriter(deps.committer.store)
+        self._first_step = deps.core.state.committed
+        self._due: asyncio.Event | None = None
+        self._saving: asyncio.Task[object] | None = None
+        self._saved_at = deps.clock()
+        self._is_hurried = asyncio.Event()
+        self._sketch: tuple[Curves | None, pb.Curves] = None, pb.Curves()
+        self.current = self._saved = Curves(term=deps.core.state.term)
+
+    def load(self, went_back: WentBack | None) -> None:
+        """Reads the store, and cuts off what the run has abandoned; blocks."""
+        restored_term = went_back.term if went_back else 0
+        try:
+            stored = self._deps.committer.store.read_curves() or Curves()
+        except DilocoError as error:
+            logger.error("the run's curves begin anew: %s", error.message)
+            stored = Curves()
+        kept = stored.until(self._first_step)
+        # An earlier release may have restored the snapshot, and then trained past its step again.
+        if went_back is not None and stored.term < restored_term:
+            kept = kept.until(SnapshotName.parse(went_back.snapshot).global_step)
+        self.current = replace(kept, term=self.current.term, restored_term=restored_term)
+        if not stored:
+            self._saved = self.current
+
+    def on_round(self, global_step: int, fragment: int, loss: float | None) -> None:
+        """Takes the median loss of a published round's contributors."""
+        state = self._deps.core.state
+        if loss is not None:
+            self.current = self.current.with_loss(Point(global_step, state.length.num_tokens, loss))
+        is_due = fragment == 0 and self._deps.clock() >= self._saved_at + _LOSSES_EVERY_S
+        if is_due or state.finished:
+            self.save_soon()
+
+    async def record(self, request: pb.RecordEvaluationRequest) -> pb.RecordEvaluationResponse:
+        """Adds the figures of one published copy, unless the run has abandoned that copy.
+
+        Raises:
+            DilocoError: MALFORMED for a copy that was not published; CONFIG_INVALID for names.
+        """
+        state, step = self._deps.core.state, request.global_step
+        if 0 < request.term < state.term and (
+            step > self._first_step or request.term < self.current.restored_term
+        ):
+            return pb.RecordEvaluationResponse(is_abandoned=True)
+        if not (state.seeded and 0 < request.term <= state.term and step <= state.committed):
+            raise malformed(f"term {request.term} has published no copy at global step {step}")
+        num_tokens = min(request.num_tokens, state.num_tokens)
+        self.current = self.current.with_evaluation(step, num_tokens, request.values)
+        await self._saved_within(_CONFIRM_S)
+        return pb.RecordEvaluationResponse()
+
+    def sketch(self) -> pb.Curves:
+        """Returns a few points of each curve, with the newest, for the status."""
+        curves = self.current
+        if self._sketch[0] is not curves:
+            few = {name: sampled(x, _SKETCH_POINTS) for name, x in curves.evaluations.items()}
+            losses = averaged(curves.losses, _SKETCH_POINTS)
+            self._sketch = curves, curves_to(replace(curves, losses=losses, evaluations=few))
+        return self._sketch[1]
+
+    def save_soon(self) -> None:
+        """Stores and replicates the curves in the background, if they have changed."""
+        if self.current is not self._saved and self._due is None:
+            self._due = asyncio.Event()
+            if self._saving is None or self._saving.done():
+                self._saving = self._spawn(self._save())
+
+    async def flush(self, timeout_s: float) -> None:
+        """Stores the curves without a pause, at the end of the term."""
+        self._is_hurried.set()
+        self.save_soon()
+        if self._saving is not None:
+            await asyncio.wait([self._saving], timeout=timeout_s)
+
+    async def _saved_within(self, timeout_s: float) -> None:
+        self.save_soon()
+        if self._due is not None:
+            await _wait(self._due, timeout_s)
+
+    async def _save(self) -> None:
+        while (due := self._due) is not None:
+            curves = self._saved = self.current
+            self._due, self._saved_at = None, self._deps.clock()
+            if self._deps.replicas is not None:
+                self._deps.replicas.leader.send_curves(curves)
+            if not await self._writer.write(curves):
+                self._saved = Curves()
+            due.set()
+            num_points = len(curves.losses) + sum(map(len, curves.evaluations.values()))
+            await _wait(self._is_hurried, num_points / _POINTS_PER_S)
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()

@@ -1,0 +1,103 @@
+"""Curves stay bounded, keep their ends, and survive their file."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
+from decoupled_diloco.storage.store_format import seal
+from decoupled_diloco.values import curves as module
+from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point
+
+STORED = Path(__file__).parents[1] / "compatibility/curves/0.6.0/curves.json"
+
+
+@pytest.fixture(autouse=True)
+def short_curves(monkeypatch):
+    monkeypatch.setattr(module, "MAX_LOSSES", 8)
+    monkeypatch.setattr(module, "MAX_EVALUATIONS", 8)
+
+
+def test_losses_become_few_means_that_cover_every_round():
+    curves = Curves()
+    for step in range(1, 1001):
+        curves = curves.with_loss(Point(step, 10 * step, float(step)))
+        assert len(curves.losses) <= 8
+        assert curves.losses[-1][:2] == (step, 10 * step), "the newest round is in"
+    assert curves.losses[0].global_step <= 1000 / 4, "the beginning is still there"
+    before = 0
+    for point in curves.losses:
+        assert point.value == pytest.approx((before + 1 + point.global_step) / 2)
+        before = point.global_step
+
+
+def test_evaluations_are_thinned_but_never_averaged_or_rewritten():
+    curves = Curves()
+    for step in range(0, 1000, 7):
+        curves = curves.with_evaluation(step, step, {"x": -step})
+        curve = curves.evaluations["x"]
+        assert len(curve) <= 8
+        assert (curve[0].global_step, curve[-1].global_step) == (0, step)
+    assert len(curve) >= 4
+    assert all(x.value == -x.global_step for x in curve)
+    assert curves.with_evaluation(0, 0, {"x": 5.0}) == curves
+    assert curves.with_evaluation(step, 0, {"x": 5.0}).evaluations["x"][:-1] == curve[:-1]
+
+
+def test_a_cut_drops_later_points_and_the_curve_goes_on():
+    curves = Curves().with_evaluation(5, 0, {"early": 1}).with_evaluation(20, 0, {"late": 1})
+    for step in range(1, 31):
+        curves = curves.with_loss(Point(step, 0, 1.0))
+    curves = curves.until(12)
+    assert list(curves.evaluations) == ["early"]
+    assert curves.losses[-1].global_step <= 12
+    assert curves.with_loss(Point(13, 0, 0.5)).losses[-1].global_step == 13
+
+
+def test_absurd_values_survive_the_file():
+    curves = Curves().with_evaluation(1, 2, {"x": math.inf})
+    for step in range(99):
+        curves = curves.with_loss(Point(step, 0, 1.7976931348623157e308))
+    read = decode_curves(encode_curves(curves))
+    assert read.losses == curves.losses
+    assert math.isnan(read.evaluations["x"][0].value)
+
+
+@pytest.mark.parametrize(
+    "names", [[""], [" "], ["a\nb"], ["\x1b[2J"], ["x" * 65], [3], map(str, range(MAX_NAMES))]
+)
+def test_bad_or_too_many_names_are_refused(names):
+    with pytest.raises(UsageError) as caught:
+        Curves().with_evaluation(0, 0, {"loss": 1}).with_evaluation(1, 0, dict.fromkeys(names, 1))
+    assert caught.value.message.isprintable()
+
+
+def test_the_stored_format_is_read_and_written_as_recorded():
+    curves = decode_curves(STORED.read_bytes())
+    assert curves.losses == (Point(1, 64, 2.5), Point(3, 192, 2.25, 2))
+    assert curves.evaluations["größe"][0] == Point(2, 128, 0.5)
+    assert encode_curves(curves) == STORED.read_bytes()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"losses": 3},
+        {"losses": [[1, 1, None]]},
+        {"losses": [[1, 1, 1.0, 0]]},
+        {"losses": [[2, 1, 1.0], [1, 1, 1.0]]},
+        {"evaluations": [["\x1b", [[1, 1, 1.0]]]]},
+        {"evaluations": [["x", []]]},
+        {"evaluations": [["x", [[1, 1, "1"]]]]},
+    ],
+)
+def test_malformed_curves_are_damage(change):
+    content = {"format": 1, "term": 1, "restored_term": 0, "losses": [], "evaluations": []}
+    assert not decode_curves(seal(content))
+    with pytest.raises(DilocoError) as caught:
+        decode_curves(seal(content | change))
+    assert caught.value.reason is Reason.STORE_CORRUPT

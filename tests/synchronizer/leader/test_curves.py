@@ -1,0 +1,105 @@
+"""The run's curves reach the store and the standbys, and only evaluators add to them."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from benchmarks.harness.polling import until
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.values.curves import MAX_EVALUATIONS, MAX_NAMES, Curves, Point
+from tests.support.synchronizer.access_kit import as_, by_agent
+from tests.support.synchronizer.fake_learner import make_settings, refusal, serving
+from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
+
+pytestmark = pytest.mark.asyncio
+
+ALONE = make_settings(num_learners=1)
+FULL = tuple(Point(step, step, 1 / 3) for step in range(MAX_EVALUATIONS))
+LARGE = Curves(term=1, evaluations={str(number): FULL for number in range(MAX_NAMES)})
+
+
+def record(fleet, global_step, term=1, **values):
+    request = pb.RecordEvaluationRequest(term=term, global_step=global_step, values=values)
+    return fleet.admin.RecordEvaluation(request, timeout=30)
+
+
+async def train(fleet, learner, num_rounds):
+    for _ in range(num_rounds):
+        wanted = fleet.committed + 1
+        await learner.turn()
+        await fleet.committed_is(wanted)
+
+
+def steps(curve):
+    return [point.global_step for point in curve]
+
+
+async def test_a_standby_stores_the_curves_and_each_later_version():
+    async with leading(Lineage()) as led:
+        led.leader.send_curves(LARGE)
+        async with Standby().following(led.address) as standby:
+            await until(lambda: standby.store.read_curves() == LARGE)
+            led.leader.send_curves(later := LARGE.until(3))
+            await until(lambda: standby.store.read_curves() == later)
+            assert not standby.errors
+
+
+async def test_a_standby_of_an_earlier_release_is_sent_no_curves():
+    async with leading(Lineage()) as led:
+        led.leader.send_curves(LARGE)
+        async with raw_stream(led.address, hello()) as call:
+            assert [(await call.read()).WhichOneof("kind") for _ in range(2)] == ["run", "record"]
+
+
+async def test_only_evaluators_and_operators_record_and_only_for_published_copies():
+    async with serving(settings=ALONE, identify=by_agent) as fleet:
+        fleet.engine.core.state.seeded = True
+        for caller in ("viewer/dashboard", "learner/evaluator"):
+            error = await refusal(record(as_(fleet, caller), 0, loss=1))
+            assert error.reason is Reason.PERMISSION_DENIED
+            assert "'evaluator'" in error.message
+        evaluator = as_(fleet, "viewer/evaluator-2")
+        for step, term in ((1, 1), (0, 2), (0, 0)):
+            assert (await refusal(record(evaluator, step, term, x=1))).reason is Reason.MALFORMED
+        error = await refusal(record(evaluator, 0, **{"\x1b[2J": 1}))
+        assert error.reason is Reason.CONFIG_INVALID
+        assert not fleet.engine.curves.current
+        await record(evaluator, 0, loss=1)
+        await record(as_(fleet, "operator/ada"), 0, accuracy=1)
+        assert list(fleet.store.read_curves().evaluations) == ["loss", "accuracy"]
+
+
+async def test_no_round_waits_for_the_curves_and_a_failed_write_is_repeated(monkeypatch, caplog):
+    entered, released = threading.Event(), threading.Event()
+
+    def hang(_):
+        entered.set()
+        released.wait(60)
+        raise DilocoError(Reason.STORAGE_FAILED, "bad disk")
+
+    async with serving(settings=ALONE) as fleet:
+        (a,) = await fleet.seeded("a")
+        with monkeypatch.context() as patch:
+            patch.setattr(fleet.store, "keep_curves", hang)
+            recording = record(fleet, 0, loss=3.0)
+            await until(entered.is_set)
+            await train(fleet, a, 3)
+            released.set()
+            await recording
+        await fleet.engine.curves.flush(60)
+        assert "bad disk" in caplog.text
+        stored = fleet.store.read_curves()
+        assert (steps(stored.losses), steps(stored.evaluations["loss"])) == ([1, 2, 3], [0])
+
+
+async def test_the_status_has_a_sketch_unless_it_is_asked_for_every_point():
+    async with serving() as fleet:
+        fleet.engine.curves.current = LARGE
+        sketch = (await fleet.status()).curves.evaluations[0].points
+        assert len(sketch) <= 24
+        assert (sketch[0].global_step, sketch[-1].global_step) == (0, MAX_EVALUATIONS - 1)
+        whole = await fleet.admin.GetStatus(pb.GetStatusRequest(lists_curves=True))
+        assert len(whole.curves.evaluations[0].points) == MAX_EVALUATIONS
