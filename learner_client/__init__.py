@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from learner_client.core.leadership import Move
     from learner_client.data.leased_data import DataStatus, LeasedData, epoch_order
     from learner_client.errors import DilocoError, Reason, UsageError
+    from learner_client.evaluator import Evaluator, PublishedCopy
     from learner_client.island.island import Island
     from learner_client.learner import Learner
     from learner_client.model.inner_state import InnerState, OptimizerState
@@ -40,6 +41,7 @@ __all__ = [
     "Change",
     "DataStatus",
     "DilocoError",
+    "Evaluator",
     "FlatRange",
     "InnerState",
     "Island",
@@ -52,6 +54,7 @@ __all__ = [
     "Overhead",
     "Parameters",
     "Placement",
+    "PublishedCopy",
     "Reason",
     "RunSettings",
     "Runtime",
@@ -80,6 +83,7 @@ _HOMES = {
     "learner_client.core.leadership": ("Move",),
     "learner_client.data.leased_data": ("DataStatus", "LeasedData", "epoch_order"),
     "learner_client.errors": ("DilocoError", "Reason", "UsageError"),
+    "learner_client.evaluator": ("Evaluator", "PublishedCopy"),
     "learner_client.model.inner_state": ("InnerState", "OptimizerState"),
     "learner_client.island.island": ("Island",),
     "learner_client.learner": ("Learner",),

@@ -54,7 +54,8 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     with stop.held_back():  # importing torch takes seconds, and aborts if it is interrupted
         from learner_client.launcher.identity import identified
 
-        loaded = _load(LearnerSettings, "learner", flags, config_file, _learner_variables(flags))
+        environ = _own_variables(LearnerSettings, "command", flags)
+        loaded = _load(LearnerSettings, "learner", flags, config_file, environ)
         settings = identified(loaded.value)
         _begin(settings.log_format, settings.learner_id)
         if not settings.command.strip():
@@ -66,11 +67,11 @@ def train_command(config_file: Path | None, **flags: object) -> int:
     return train(settings, stop)
 
 
-def _learner_variables(flags: dict[str, object]) -> Mapping[str, str]:
+def _own_variables(cls: type[Any], command: str, flags: dict[str, object]) -> Mapping[str, str]:
     """Returns the environment. A user's command may define further ``DILOCO_*`` variables."""
-    if not (flags.get("command") or os.environ.get(f"{ENV_PREFIX}COMMAND", "").strip()):
+    if not (flags.get(command) or os.environ.get(ENV_PREFIX + command.upper(), "").strip()):
         return os.environ
-    known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(LearnerSettings)}
+    known = {ENV_PREFIX + setting.name.upper() for setting in settings_of(cls)}
     return {name: value for name, value in os.environ.items() if name in known}
 
 
@@ -80,10 +81,11 @@ def _learner_variables(flags: dict[str, object]) -> Mapping[str, str]:
 def evaluate_command(config_file: Path | None, **flags: object) -> int:
     """Evaluate a run's published model as it trains, and export it at the end.
 
-    The model of your own script is only exported.
+    The model of your own script is evaluated by --evaluate-command, and otherwise only exported.
     """
     stop = stop_on_signals()
-    settings = _load(EvaluatorSettings, "evaluator", flags, config_file, os.environ).value
+    environ = _own_variables(EvaluatorSettings, "evaluate_command", flags)
+    settings = _load(EvaluatorSettings, "evaluator", flags, config_file, environ).value
     _begin(settings.log_format, "evaluator")
     with stop.held_back():
         from learner_client.train.evaluator import run_evaluator

@@ -53,8 +53,8 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
         "token_file", "tracker",
     ),
     "evaluator": (
-        "address", "device", "every", "insecure", "log_format", "max_tokens", "once", "run_dir",
-        "tls_ca", "tls_cert", "tls_key", "token_file", "upload_to",
+        "address", "device", "evaluate_command", "every", "insecure", "log_format", "max_tokens",
+        "once", "run_dir", "tls_ca", "tls_cert", "tls_key", "token_file", "upload_to",
     ),
     "model": (
         "batch_size", "chip_jitter", "chips", "commit", "crash_every", "day", "downscale",

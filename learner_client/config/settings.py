@@ -17,6 +17,7 @@ from decoupled_diloco.telemetry.logs import LOG_FORMATS
 from decoupled_diloco.values.urls import Url
 from learner_client.config.addresses import read_addresses
 from learner_client.config.automatic import select
+from learner_client.config.command_line import split_command
 
 RECOVER_MODES: Final = ("params", "peer", "checkpoint")
 """Values of ``recover``. See ``Learner``."""
@@ -235,6 +236,9 @@ class EvaluatorSettings(SecuritySettings):
     address: str = same_as(ClientSettings, "address")
     run_dir: Path = setting(Path(), "run directory: data/ is read, metrics/ and model/ are written")
     every: int = setting(50, "global steps between evaluations", bounds=(1, inf))
+    evaluate_command: str = setting(
+        "", "your script that evaluates the model, such as: python evaluate.py; see Evaluator"
+    )
     upload_to: Path | Url | None = setting(
         None, "URL of a folder in object storage that also receives the exported model"
     )
@@ -249,6 +253,7 @@ class EvaluatorSettings(SecuritySettings):
 
     def __post_init__(self) -> None:
         read_addresses(self.address)
+        split_command(self.evaluate_command)
         if isinstance(self.upload_to, Path):
             raise UsageError(
                 Reason.CONFIG_INVALID,

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import torch
 from torch import nn
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.layout import TensorSpec
 from decoupled_diloco.security.credentials import Security
 from learner_client.config.environment import read_environment
 from learner_client.core.prefixes import prefixes_in
 from learner_client.errors import some_of
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 from learner_client.model.parameters import plain_name
+from learner_client.model.placement import default_placement
+from learner_client.model.tensors import local_tensor
 from learner_client.model.wrappers import unwrapped
-from learner_client.published.model import PublishedModel
 from learner_client.published.sources import TIMEOUT_S, Source, open_published
 
 _LOG = logging.getLogger(__name__)
@@ -54,40 +57,99 @@ def load_published(
         DilocoError: the source is damaged or does not answer.
     """
     source = source or read_environment(os.environ).required("address")
-    model = unwrapped(model)
-    parameters: dict[str, torch.Tensor] = {
-        plain_name(name): parameter
-        for name, parameter in model.named_parameters(remove_duplicate=False)
-    }
-    buffers = persistent_buffers(model)
     with open_published(source, security, timeout_s) as published:
-        prefixes = prefixes_in([spec.name for spec in published.layout.tensors], parameters)
-        parameters, buffers = (
-            {name: tensor for own, tensor in each.items() for name in prefixes.added(own)}
-            for each in (parameters, buffers)
-        )
-        _check_parameters(parameters, published)
-        for name, values in published.buffers.items():
-            _check_tensor("buffer", name, buffers.get(name), tuple(values.shape))
-        for spec in published.layout.tensors:
-            # The model may hold tied weights as separate tensors.
-            for target in {parameters[name] for name in (spec.name, *spec.aliases)}:
-                target.detach().copy_(published.parameter(spec, target.dtype))
-        ModuleBuffers(model).write({prefixes.removed(k): x for k, x in published.buffers.items()})
-    if kept := [name for name in buffers if name not in published.buffers]:
-        _LOG.warning("the run does not hold the buffers %s; they keep their values", some_of(kept))
+        targets = Targets(model, published.layout.tensors, published.unshared)
+        targets.check_buffers(published.buffers)
+        targets.write(published.parameter, published.buffers)
+    targets.warn_of_kept(published.buffers)
     return published.global_step
 
 
-def _check_parameters(parameters: dict[str, torch.Tensor], published: PublishedModel) -> None:
+class Targets:
+    """The tensors of a model that receive a run's, under the run's names.
+
+    Args:
+        model: as for `load_published`.
+        specs: the run's parameters.
+        unshared: names of the frozen parameters whose values the run does not hold.
+        takes_shards: whether a parameter may be a DTensor, of which this rank writes its part.
+
+    Raises:
+        UsageError: LAYOUT_MISMATCH if the parameters do not fit.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        specs: Sequence[TensorSpec],
+        unshared: Collection[str],
+        *,
+        takes_shards: bool = False,
+    ) -> None:
+        self._model = unwrapped(model)
+        self._specs = specs
+        own: dict[str, torch.Tensor] = {
+            plain_name(name): parameter
+            for name, parameter in self._model.named_parameters(remove_duplicate=False)
+        }
+        self._prefixes = prefixes_in([spec.name for spec in specs], own)
+        self._parameters = self._renamed(own)
+        self._kept = _check_parameters(self._parameters, specs, unshared, takes_shards=takes_shards)
+
+    def check_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
+        """Raises LAYOUT_MISMATCH unless the model has each of the run's buffers."""
+        own = self._renamed(persistent_buffers(self._model))
+        for name, values in buffers.items():
+            _check_tensor("buffer", name, own.get(name), tuple(values.shape))
+
+    def write(
+        self,
+        read: Callable[[TensorSpec, torch.dtype], torch.Tensor],
+        buffers: Mapping[str, torch.Tensor],
+    ) -> None:
+        """Overwrites the model. ``read`` gives each whole parameter once, in the run's order."""
+        for spec in self._specs:
+            # The model may hold tied weights as separate tensors.
+            targets = {self._parameters[name] for name in (spec.name, *spec.aliases)}
+            dtypes = {target.dtype for target in targets}
+            whole = read(spec, dtypes.pop() if len(dtypes) == 1 else torch.float32)
+            for target in targets:
+                (box,) = default_placement(spec.name, target).blocks or ()
+                part = whole[tuple(slice(*bounds) for bounds in box)]
+                if part.numel():
+                    local_tensor(target).detach().copy_(part)
+        ModuleBuffers(self._model).write({self._prefixes.removed(k): x for k, x in buffers.items()})
+
+    def warn_of_kept(self, buffers: Collection[str]) -> None:
+        """Names the model's tensors that the run does not hold, given its buffers."""
+        own = self._renamed(persistent_buffers(self._model))
+        kept = {"frozen parameters": self._kept, "buffers": [x for x in own if x not in buffers]}
+        for kind, names in kept.items():
+            if names:
+                text = "the run does not hold the %s %s; they keep their values"
+                _LOG.warning(text, kind, some_of(names))
+
+    def _renamed(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        return {name: x for own, x in tensors.items() for name in self._prefixes.added(own)}
+
+
+def _check_parameters(
+    parameters: dict[str, torch.Tensor],
+    specs: Sequence[TensorSpec],
+    unshared_names: Collection[str],
+    *,
+    takes_shards: bool,
+) -> list[str]:
+    """Returns the names of the frozen parameters that the run does not know."""
     loaded: dict[int, str] = {}
-    for spec in published.layout.tensors:
+    for spec in specs:
         for name in (spec.name, *spec.aliases):
-            _check_tensor("parameter", name, parameters.get(name), spec.shape)
-            other = loaded.setdefault(id(parameters[name]), spec.name)
+            tensor = parameters.get(name)
+            _check_tensor("parameter", name, tensor, spec.shape, takes_shards=takes_shards)
+            other = loaded.setdefault(id(tensor), spec.name)
             if other != spec.name:
                 raise _misfit(name, f"it ties {name!r} to {other!r}, and the run does not")
-    unshared = {id(parameters[name]) for name in published.unshared if name in parameters}
+    unshared = {id(parameters[name]) for name in unshared_names if name in parameters}
     known = loaded.keys() | unshared
     extra = [name for name, parameter in parameters.items() if id(parameter) not in known]
     # Stores of earlier releases do not list their frozen parameters.
@@ -95,18 +157,21 @@ def _check_parameters(parameters: dict[str, torch.Tensor], published: PublishedM
         raise _misfit(
             trainable[0], f"the run does not hold its trainable parameters {some_of(trainable)}"
         )
-    if extra:
-        _LOG.warning(
-            "the run does not hold the frozen parameters %s; they keep their values", some_of(extra)
-        )
+    return extra
 
 
 def _check_tensor(
-    kind: str, name: str, tensor: torch.Tensor | None, shape: tuple[int, ...]
+    kind: str,
+    name: str,
+    tensor: torch.Tensor | None,
+    shape: tuple[int, ...],
+    *,
+    takes_shards: bool = False,
 ) -> None:
     if tensor is None:
         raise _misfit(name, f"it has no {kind} {name!r}")
-    if tensor.is_meta or nn.parameter.is_lazy(tensor) or hasattr(tensor, "to_local"):
+    is_sharded = hasattr(tensor, "to_local") and not takes_shards
+    if tensor.is_meta or nn.parameter.is_lazy(tensor) or is_sharded:
         raise UsageError(
             Reason.LAYOUT_MISMATCH,
             f"{kind} {name!r} is sharded, lazy or on the meta device; materialize the model, load "

@@ -44,12 +44,16 @@ class Published:
         versions: version of every fragment, by index.
         vectors: published copies, by fragment; read them with `values_of`.
         is_final: whether the leader has declared it the end of the run, as since release 0.5.0.
+        term: that of the leader which served it.
+        num_tokens: the tokens that the run had trained; 0 from a leader before release 0.5.0.
     """
 
     global_step: int
     versions: tuple[Version, ...]
     vectors: tuple[Vector, ...]
     is_final: bool = False
+    term: int = 0
+    num_tokens: int = 0
 
 
 class Observer:
@@ -219,6 +223,8 @@ class Observer:
         return Published(
             global_step=clock.own_step,
             is_final=clock.is_final,
+            term=clock.term,
+            num_tokens=clock.num_tokens,
             versions=tuple(version for version, _ in held),
             vectors=tuple(vector for _, vector in held),
         )

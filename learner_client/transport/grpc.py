@@ -72,6 +72,14 @@ class GrpcTransport:
             lambda link: link.admin.GetStatus(request, timeout=ADMIN_DEADLINE_S)
         )
 
+    async def record_evaluation(
+        self, request: admin_pb2.RecordEvaluationRequest
+    ) -> admin_pb2.RecordEvaluationResponse:
+        """Adds figures to the run's curves. It needs the identity of an evaluator."""
+        return await self._greet(
+            lambda link: link.admin.RecordEvaluation(request, timeout=ADMIN_DEADLINE_S)
+        )
+
     async def join(self, request: synchronizer_pb2.JoinRequest) -> synchronizer_pb2.JoinResponse:
         """See ``Transport``."""
         sent = packed(request)

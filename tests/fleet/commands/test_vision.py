@@ -14,15 +14,13 @@ from decoupled_diloco.telemetry.journal import Journal
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.prepare import with_corpus, write_run
 from diloco_fleet.local.settings import resolve
-from diloco_fleet.replay.host import vector_of
 from diloco_fleet.report.sample import sample_text
 from diloco_fleet.report.writing import make_report
 from diloco_fleet.run_files import RunFiles
 from learner_client.config.settings import EvaluatorSettings
-from learner_client.model.parameters import ModuleParameters
 from learner_client.train.corpus import open_corpus
 from learner_client.train.data import images_of
-from learner_client.train.evaluator import Evaluator
+from learner_client.train.evaluator import Measurements
 from learner_client.train.export import load_model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.setup import setup_of
@@ -52,13 +50,14 @@ def test_the_digits_are_learned_evaluated_reported_and_exported(tmp_path):
         inner_step(model, optimizer, batches.next_batch(), 0.005, setup.trainer)
     with closing(Journal(files.metrics_of("evaluator"))) as journal:
         settings = EvaluatorSettings(run_dir=tmp_path, upload_to=Url(f"file://{tmp_path}/up"))
-        evaluator = Evaluator(setup, settings, journal)
-        layout, parameters = evaluator.layout, ModuleParameters(model)
-        vectors = [vector_of(parameters, layout, p) for p in range(layout.num_fragments)]
-        evaluator.export(SimpleNamespace(global_step=1, vectors=vectors))
+        measurements, recorded = Measurements(setup, settings, journal), {}
+        measurements.model.load_state_dict(model.state_dict())
+        measurements.measure(SimpleNamespace(global_step=1, record=recorded.update))
+        measurements.export(1)
     pixels, labels = images_of(setup.corpus.held_out, list(range(359)), setup.config.images)
     right = load_model(files.model).model(pixels).argmax(-1) == labels
-    assert make_report(files).evaluation_accuracy == int(right.sum()) / 359 > 0.6
+    assert make_report(files).evaluation_accuracy == recorded["accuracy"]
+    assert recorded["accuracy"] == int(right.sum()) / 359 > 0.6
     assert load_model(tmp_path / "up").model(pixels).argmax(-1).eq(labels).equal(right)
     assert "evaluation accuracy" in files.report.read_text()
     with pytest.raises(UsageError, match="classifies images"):

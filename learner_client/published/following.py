@@ -1,0 +1,244 @@
+"""Keeps the newest published copy of a run in a background thread, and records figures of it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.layout import layout_in
+from decoupled_diloco.rpc.settings_proto import settings_from_proto
+from decoupled_diloco.rpc.tensor_lists import unpacked
+from decoupled_diloco.rpc.wire import run_request, tensors_from
+from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.v1 import admin_pb2
+from learner_client.core.leadership import Move
+from learner_client.core.progress import Reminder
+from learner_client.core.retry import Backoff, is_fatal
+from learner_client.published.model import PublishedModel
+from learner_client.sync.observer import Observer, Published
+from learner_client.transport.buffers import download_buffers
+from learner_client.transport.compatibility import if_implemented
+from learner_client.transport.grpc import GrpcTransport
+from learner_client.transport.leaders import LeaderSearch
+from learner_client.transport.tasks import cancel
+
+T = TypeVar("T")
+
+_LOG = logging.getLogger(__name__)
+
+_NAME: Final = "evaluator"
+_POLL_S: Final = 0.2
+_AFTER_STOP_S: Final = 5.0
+"""For how long a process that was asked to stop still waits for the synchronizer."""
+LAST_BUFFERS_S: Final = 60.0
+"""Longest wait for a learner to leave a complete run. It offers the final buffers before that."""
+
+
+class Follower:
+    """Applies every update while the caller evaluates, so that the whole model travels once.
+
+    It waits for the synchronizer without limit, until ``stop`` is set. Its methods block, and raise
+    `DilocoError` for a permanent failure. The caller must close it.
+
+    Args:
+        address: ``host:port``, one or several.
+        security: how connections are protected.
+        stop: is set when the process should end.
+        scratch: a folder that holds a large model in place of memory.
+        on_move: called on every switch to another synchronizer.
+    """
+
+    def __init__(
+        self,
+        address: str | Sequence[str],
+        security: Security,
+        stop: threading.Event,
+        scratch: Path | None,
+        on_move: Callable[[Move], None] | None,
+    ) -> None:
+        self._stream = LeaderSearch(address, name=_NAME, security=security, on_move=on_move)
+        # A search closes the connection that it leaves, so single calls have their own.
+        self._calls = LeaderSearch(address, name=f"{_NAME}'s calls", security=security)
+        self._leader: tuple[str, GrpcTransport] | None = None
+        self._security = security
+        self._stop = stop
+        self._scratch = scratch
+        self._has_warned = False
+        self._newest: Published | None = None
+        self._run = admin_pb2.GetRunResponse()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name=_NAME, daemon=True)
+        self._thread.start()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._arrived = threading.Event()
+        self._following = self._submit(self._follow())
+        self._following.add_done_callback(lambda _: self._arrived.set())
+
+    def close(self) -> None:
+        """Ends the connections and the thread."""
+        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    def wait(self, is_due: Callable[[Published], bool]) -> Published | None:
+        """Returns the newest copy once it is due; None if it is not, and the process should end."""
+        while True:
+            self._arrived.clear()
+            if self._following.done() and not self._stop.is_set():
+                self._following.result()
+            if self._stop.is_set():
+                self._catch_up()
+            if (newest := self._newest) is not None and is_due(newest):
+                return newest
+            if self._stop.is_set():
+                return None
+            self._arrived.wait(_POLL_S)
+
+    def model_of(self, copy: Published, *, with_buffers: bool) -> PublishedModel:
+        """Returns a copy with the run's newest buffers. Those of a final copy are final too."""
+        buffers = None
+        if with_buffers:
+            if copy.is_final:
+                self._submit(self._wait_for_last_buffers()).result()
+            buffers = self._submit(self._retried(self._fetch_buffers)).result()
+        return PublishedModel(
+            run_id=self._run.settings.run_id,
+            global_step=copy.global_step,
+            layout=self._layout,
+            vectors=copy.vectors,
+            buffers=buffers,
+            unshared=tuple(self._run.unshared_parameters),
+            export_names="",
+        )
+
+    def record(self, term: int, step: int, num_tokens: int, values: Mapping[str, float]) -> bool:
+        """Sends the figures of a copy to the leader. Returns False if the run has abandoned it."""
+        request = admin_pb2.RecordEvaluationRequest(
+            term=term, global_step=step, num_tokens=num_tokens, values=values
+        )
+
+        async def send(leader: GrpcTransport) -> bool:
+            response = admin_pb2.RecordEvaluationResponse()
+            with if_implemented(self._warn_of_old_leader):
+                response = await leader.record_evaluation(request)
+            return not response.is_abandoned
+
+        return self._submit(self._retried(send)).result()
+
+    def _warn_of_old_leader(self) -> None:
+        if not self._has_warned:
+            _LOG.warning("the synchronizer keeps no curves before release 0.6.0; upgrade it")
+        self._has_warned = True
+
+    def _submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+        async def tracked() -> T:
+            self._tasks.add(task := asyncio.current_task())  # type: ignore[arg-type] # it is one
+            try:
+                return await work
+            finally:
+                self._tasks.discard(task)
+
+        return asyncio.run_coroutine_threadsafe(tracked(), self._loop)
+
+    def _catch_up(self) -> None:
+        """Waits for the updates that are on their way, for as long as they keep arriving."""
+        if self._newest is None:
+            return
+        try:
+            status = self._submit(self._retried(GrpcTransport.get_status)).result()
+        except DilocoError as error:
+            _LOG.warning("stopping at global step %d: %s", self._newest.global_step, error)
+            return
+        while (step := self._newest.global_step) < status.global_step:
+            if not self._arrived.wait(_AFTER_STOP_S):
+                _LOG.warning("stopping at global step %d of %d", step, status.global_step)
+                return
+            self._arrived.clear()
+
+    async def _follow(self) -> None:
+        run = await self._retried(_describe)
+        while not run.seeded:
+            await asyncio.sleep(_POLL_S)
+            run = await self._retried(_describe)
+        settings = settings_from_proto(run.settings)
+        self._run, self._layout = run, layout_in(settings, tensors_from(run.tensors))
+        observer = Observer(self._stream, self._layout, settings, name=_NAME, scratch=self._scratch)
+        async with contextlib.aclosing(observer.follow()) as copies:
+            async for copy in copies:
+                # A leader before release 0.5.0 does not mark the end, and neither counts tokens.
+                is_last = (
+                    not copy.num_tokens and 0 < settings.total_global_steps <= copy.global_step
+                )
+                self._newest = replace(copy, is_final=True) if is_last else copy
+                self._arrived.set()
+
+    async def _fetch_buffers(self, leader: GrpcTransport) -> BufferSet | None:
+        buffers = None
+        with if_implemented():
+            buffers = await download_buffers(leader, self._run.settings.run_id)
+        return buffers
+
+    async def _wait_for_last_buffers(self) -> None:
+        give_up = time.monotonic() + LAST_BUFFERS_S
+        while True:
+            status = await self._retried(GrpcTransport.get_status)
+            training = [x.learner_id for x in status.learners if x.state in {"joined", "live"}]
+            if not training:
+                return
+            if time.monotonic() >= give_up or self._stop.is_set():
+                text = "%s has not left the complete run, so the buffers may not be the final ones"
+                _LOG.warning(text, training[0])
+                return
+            await asyncio.sleep(_POLL_S)
+
+    async def _retried(self, call: Callable[[GrpcTransport], Awaitable[T]]) -> T:
+        """Repeats a call until the leader has answered it."""
+        backoff, reminder, give_up = Backoff(), Reminder(time.monotonic), None
+        while True:
+            try:
+                await self._calls.settle()
+                return await call(await self._connected())
+            except DilocoError as caught:
+                error = self._calls.on_error(caught)
+            if self._stop.is_set():
+                give_up = give_up or time.monotonic() + _AFTER_STOP_S
+            if is_fatal(error) or (give_up is not None and time.monotonic() >= give_up):
+                raise error
+            if reminder.is_due():
+                _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)
+            await asyncio.sleep(self._calls.pause_s(backoff.failed(random.random())))
+
+    async def _connected(self) -> GrpcTransport:
+        address = self._calls.transport.address
+        if self._leader is None or self._leader[0] != address:
+            left, self._leader = self._leader, (address, GrpcTransport(address, self._security))
+            if left is not None:
+                await left[1].aclose()
+        return self._leader[1]
+
+    async def _close(self) -> None:
+        await cancel(*self._tasks)
+        for transport in (self._stream.transport, self._calls.transport):
+            await transport.aclose()
+        if self._leader is not None:
+            await self._leader[1].aclose()
+        await self._loop.shutdown_asyncgens()
+        await self._loop.shutdown_default_executor()
+
+
+async def _describe(leader: GrpcTransport) -> admin_pb2.GetRunResponse:
+    request = run_request()
+    request.lists_unshared = True
+    return unpacked(await leader.get_run(request))

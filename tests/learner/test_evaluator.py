@@ -1,0 +1,151 @@
+"""An `Evaluator` follows a real synchronizer, and the run remembers what it records."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from contextlib import closing
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.harness.polling import wait_for
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client import Evaluator, Learner, load_published
+from learner_client.config.settings import EvaluatorSettings
+from learner_client.train.evaluate_command import run_beside
+from tests.support.learner import island_cases
+from tests.support.learner.island_ranks import Job
+from tests.support.learner.published_kit import bits, synchronizer
+
+
+def new_model(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 8), nn.Linear(8, 1))
+
+
+def train(fleet, until_step=None):
+    """Trains one learner until a global step, or else to the end of the run."""
+    model = new_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with Learner(model, address=fleet.address, learner_id="a", automatic="declared") as learner:
+        while not learner.finished and fleet.committed < (until_step or 1000):
+            loss = model(torch.randn(6, 4)).square().mean()
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            learner.step(num_tokens=6, loss=loss.item())
+            learner.wait_synced(0.02, global_step=fleet.committed + 1)
+
+
+def hub(store=None, **settings):
+    return synchronizer(store, num_learners=1, sync_interval=3, **settings)
+
+
+def steps(curve):
+    return [point.global_step for point in curve]
+
+
+def test_a_slow_loop_skips_to_the_final_model_and_downloads_the_whole_only_once(monkeypatch):
+    model, codecs = new_model(1), []
+    with hub(total_global_steps=40, codec_down="int8") as fleet:
+        train(fleet, 2)
+        with Evaluator(model, address=fleet.address, every=1) as evaluator:
+            copies = iter(evaluator)
+            next(copies).record({"held-out loss": torch.tensor([2.0], requires_grad=True)})
+            monkeypatch.setattr(
+                type(fleet.engine.totals),
+                "record_update",
+                lambda _, learner_id, __, codec: learner_id or codecs.append(codec),
+            )
+            train(fleet)
+            wait_for(lambda: evaluator._follower._newest.is_final, what="the last update")
+            (final,) = copies
+            final.record({"held-out loss": 1})
+        assert len(codecs) >= 30
+        assert not any("fp32" in codec for codec in codecs)
+        load_published(exported := new_model(2), fleet.address)
+        curve = fleet.store.read_curves().evaluations["held-out loss"]
+    assert bits(model.state_dict()) == bits(exported.state_dict())
+    assert final.is_final
+    assert final.num_tokens > 0
+    assert (curve[0].value, curve[1][:3]) == (2.0, (40, final.num_tokens, 1.0))
+
+
+def test_sigterm_ends_the_loop_after_the_newest_copy():
+    with hub() as fleet:
+        train(fleet, 1)
+        with Evaluator(new_model(), address=fleet.address) as evaluator:
+            copies = iter(evaluator)
+            first = next(copies)
+            train(fleet, first.global_step + 3)
+            os.kill(os.getpid(), signal.SIGTERM)
+            assert [(x.global_step, x.is_final) for x in copies] == [(fleet.committed, False)]
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+def test_mistakes_are_named():
+    with hub() as fleet:
+        train(fleet, 1)
+        with pytest.raises(UsageError, match="every"):
+            Evaluator(new_model(), address=fleet.address, every=0)
+        with pytest.raises(UsageError, match="not open"):
+            list(Evaluator(new_model(), address=fleet.address))
+        other = Evaluator(nn.Linear(2, 2), address=fleet.address)
+        with other, pytest.raises(UsageError) as caught:
+            list(other)
+        assert caught.value.reason is Reason.LAYOUT_MISMATCH
+        with Evaluator(new_model(), address=fleet.address) as evaluator:
+            copy = evaluator.peek()
+            for values in ({"x": torch.ones(2)}, {"x": None}, {"\x1b": 1}):
+                with pytest.raises(UsageError):
+                    copy.record(values)
+        with pytest.raises(UsageError, match="closed"):
+            copy.record(x=1)
+        assert not fleet.engine.curves.current.evaluations
+
+
+def evaluate_on_rank(kind, address):
+    """Returns the outputs for the first copy, after a forward pass with other weights."""
+    model = island_cases.spread(kind, seed=1)
+    with Evaluator(model, address=address) as evaluator, torch.no_grad():
+        copy = evaluator.peek()
+        model(island_cases.TOKENS)
+        assert next(iter(evaluator)) == copy
+        copy.record(rank=torch.distributed.get_rank())
+        return model(island_cases.TOKENS).tolist()
+
+
+@pytest.mark.release
+def test_every_rank_gets_its_part_of_the_published_model(tmp_path):
+    model = island_cases.plain_model()
+    with hub() as fleet, closing(Job(__name__, tmp_path)) as job:
+        Learner(model, address=fleet.address, learner_id="a").__enter__().close()
+        for kind in ("ddp", "fsdp", "hsdp", "columns"):
+            outputs = job.run(evaluate_on_rank, kind, fleet.address)
+            assert outputs == [model(island_cases.TOKENS).tolist()] * 4
+        assert fleet.engine.curves.current.evaluations["rank"][0].value == 0
+
+
+def test_a_failing_command_is_started_again_and_prevents_no_export(tmp_path):
+    starts = tmp_path / "starts"
+    command = f"sh -c 'echo $DILOCO_ADDRESS $DILOCO_EVERY >> {starts}; exit 3'"
+    settings = EvaluatorSettings(address="127.0.0.1:5", every=7, evaluate_command=command)
+    with pytest.raises(DilocoError, match=r"is exported, but .* exit code 3"):
+        run_beside(settings, threading.Event(), lambda: 0)
+    assert starts.read_text() == "127.0.0.1:5 7\n" * 2
+
+
+def test_a_stopped_container_waits_for_the_last_evaluation(tmp_path):
+    ready, done, stop = tmp_path / "ready", tmp_path / "done", threading.Event()
+    script = f'trap "touch {done}; exit" TERM; touch {ready}; while :; do sleep 0.02; done'
+
+    def export():
+        wait_for(ready.exists)
+        stop.set()
+        return 143
+
+    assert run_beside(EvaluatorSettings(evaluate_command=f"sh -c '{script}'"), stop, export) == 143
+    assert done.exists()
