@@ -150,15 +150,18 @@ class StatusClient:
         for link in self._links:
             link.channel.close()
 
-    def look(self) -> tuple[Seen, ...]:
+    def look(self, *, lists_curves: bool = False) -> tuple[Seen, ...]:
         """Requests the status of all synchronizers concurrently.
+
+        Args:
+            lists_curves: whether to ask for every point of the curves.
 
         Raises:
             DilocoError: if none answers, one of ``REFUSALS`` or else UNAVAILABLE.
         """
         for link in self._links:
             link.renew()
-        request = admin_pb2.GetStatusRequest()
+        request = admin_pb2.GetStatusRequest(lists_curves=lists_curves)
         calls = [link.stub.GetStatus.future(request, timeout=_DEADLINE_S) for link in self._links]
         seen, why, refused = [], "", None
         for link, call in zip(self._links, calls, strict=True):
@@ -173,13 +176,13 @@ class StatusClient:
             raise refused or self._unavailable(why)
         return tuple(seen)
 
-    def status(self) -> admin_pb2.GetStatusResponse:
+    def status(self, *, lists_curves: bool = False) -> admin_pb2.GetStatusResponse:
         """Returns the leader's status or, without a leader, the one with the highest term.
 
         Raises:
             DilocoError: UNAVAILABLE if no synchronizer answers.
         """
-        best = newest(self.look())
+        best = newest(self.look(lists_curves=lists_curves))
         assert best is not None, "look() raises unless a synchronizer answered"
         return best
 

@@ -78,6 +78,7 @@ class ProcessSpec:
         directory: its working directory; None for the supervisor's.
         journal: for a user's command, the file in which the library records its progress. Such a
             command does not follow our exit codes and may start processes of its own.
+        has_descendants: whether it may start processes, although it has no journal.
     """
 
     name: str
@@ -87,6 +88,7 @@ class ProcessSpec:
     finishes: bool = True
     directory: Path | None = None
     journal: Path | None = None
+    has_descendants: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +147,8 @@ class Process:
         """The permanent error of the library that ended a user's command."""
         self._policy = policy
         self._pid: int | None = None
-        self._has_reaper = spec.journal is not None and sys.platform == "linux"
+        has_descendants = spec.has_descendants or spec.journal is not None
+        self._has_reaper = has_descendants and sys.platform == "linux"
         self._has_stepped = False
         self._failures: list[tuple[int, int]] = []
         self._root = root

@@ -7,6 +7,7 @@ A stage is over when all its processes have ended, and each of its steps has a t
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
@@ -98,6 +99,7 @@ class Supervisor:
         bounds: the timeouts.
         journal: records the events.
         is_complete: returns whether the last global step has been committed.
+        evaluate_command: a user's evaluation script. It does not decide how the run ends.
         shards: the shard processes of each synchronizer, by its name.
         relays: the relay processes. The run continues without them.
         redis: the fleet's own Redis. The run continues if it dies.
@@ -124,6 +126,7 @@ class Supervisor:
         bounds: Bounds,
         journal: FleetJournal,
         is_complete: Callable[[], bool],
+        evaluate_command: ProcessSpec | None = None,
         shards: Mapping[str, Sequence[ProcessSpec]] = MappingProxyType({}),
         relays: Sequence[ProcessSpec] = (),
         redis: ProcessSpec | None = None,
@@ -148,6 +151,7 @@ class Supervisor:
         self._shards = [shard for group in self._shards_of.values() for shard in group]
         self._relays = [Process(spec, policy, files.root) for spec in relays]
         self._evaluators = [Process(evaluator, policy, files.root)] if evaluator else []
+        self._scripts = [Process(evaluate_command, policy, files.root)] if evaluate_command else []
         self._learners = [Process(spec, policy.for_learners(), files.root) for spec in learners]
         self._bounds = bounds
         self._journal = journal
@@ -173,7 +177,7 @@ class Supervisor:
     def processes(self) -> list[Process]:
         """Every process, in the order in which they are started."""
         serving = [*self._redis, *self._shards, *self._synchronizers, *self._relays]
-        return [*serving, *self._evaluators, *self._learners]
+        return [*serving, *self._evaluators, *self._scripts, *self._learners]
 
     def request_stop(self) -> None:
         """Requests a drain; a second call kills the fleet. Safe in a signal handler."""
@@ -339,10 +343,14 @@ class Supervisor:
         self._completed = True
         if not self._evaluators:
             self._journal.warn("the run is complete; waiting for the commands to end")
+        if any(not x.ended for x in self._scripts):
+            self._journal.warn("the evaluator may take as long as it needs; Ctrl-C stops it")
         by_itself: Step = (None, self._bounds.finish_s)
         self._end_with(
             learners=[by_itself, *self._stop_steps()],
             evaluator=[by_itself, *self._stop_steps()],
+            # Only a signal tells it of the end of a run without a length.
+            script=[(signal.SIGTERM if self._ends_with_commands else None, math.inf)],
             # A script that has left the complete run may evaluate and save for as long as it needs.
             exempt=lambda learner: learner.attempt.progress().finished,
         )
@@ -368,14 +376,19 @@ class Supervisor:
         *,
         learners: list[Step],
         evaluator: list[Step],
+        script: list[Step] | None = None,
         exempt: Callable[[Process], bool] = lambda _: False,
     ) -> None:
         """Orders the shutdown: learners, evaluator, standbys, leader, then the others."""
         is_trained = self._completed or (self._ended_early and all(x.ended for x in self._learners))
+        # After SIGTERM, it still evaluates the newest copy.
+        is_awaited = is_trained and not self._num_requests
+        script_s = self._bounds.finish_s if is_awaited else self._bounds.drain_s
         self._stages = [
             # A script that ignores the stop would read its data for ever.
             Stage(lambda: self._learners, learners, exempt, awaits_files=False),
             Stage(lambda: self._evaluators, evaluator),
+            Stage(lambda: self._scripts, script or terminate_then_kill(script_s)),
             Task(lambda: not is_trained or bool(self._num_requests) or self._after_training()),
             Stage(self._followers, self._stop_steps()),
             Stage(lambda: self._synchronizers, self._stop_steps()),

@@ -20,6 +20,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
 from diloco_fleet.report.records import Evaluation
+from diloco_fleet.view.curve_lines import CurveLines
 from diloco_fleet.view.data_view import data_lines
 from diloco_fleet.view.learner_table import LearnerTable, literal, natural, shown_loss, size
 from diloco_fleet.view.site_lines import site_line
@@ -116,6 +117,7 @@ def render(scene: Scene) -> RenderableType:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
+    parts.append(CurveLines(status.curves))
     parts += [literal(line) for line in leadership_lines(scene.synchronizers)]
     parts += [literal(line) for line in version_lines(status, scene.synchronizers)]
     parts += [literal(line) for line in shard_lines(status.shards)]
@@ -125,7 +127,7 @@ def render(scene: Scene) -> RenderableType:
     parts.append(LearnerTable(status, scene.processes or {}))
     parts += [literal(site_line(site)) for site in status.sites]
     parts += [literal(line) for line in _round_lines(status)]
-    if scene.evaluation is not None:
+    if scene.evaluation is not None and not status.curves.evaluations:
         parts.append(Text(_evaluation_text(scene.evaluation)))
     parts += [literal(line, "yellow") for line in warning_lines(status)]
     return Group(*parts)
@@ -262,10 +264,10 @@ def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> Rende
         counts += f"   {tokens}"
         done = status.num_tokens
         total = status.total_tokens
-    if not total:
-        return Text(counts)
-    row = Table.grid(padding=(0, 1))
     remaining = "" if eta_s is None else f"about {duration(eta_s)} to go"
+    if not total:
+        return Text(f"{counts}   {remaining}".rstrip())
+    row = Table.grid(padding=(0, 1))
     row.add_row(
         counts, ProgressBar(total=total, completed=min(done, total), width=30),
         f"{done / total:.0%}", remaining,
@@ -367,6 +369,9 @@ def plain_line(scene: Scene) -> str:
     if scene.evaluation is not None:
         evaluation = scene.evaluation
         parts.append(f"held-out loss {evaluation.loss:.3f} at {evaluation.global_step}")
+    elif first := next((x for x in status.curves.evaluations if x.points), None):
+        newest = first.points[-1]
+        parts.append(f"evaluation {first.name} {newest.value:.4g} at {newest.global_step}")
     parts += [
         f"tokens/s {sum(learner.tokens_per_second for learner in live):,.0f}",
         f"fragments behind {max((learner.versions_behind for learner in live), default=0)}",

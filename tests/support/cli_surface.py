@@ -63,6 +63,6 @@ SURFACE = {
         --sequence-length --learning-rate --seed""",
     "export": "--out --dtype --max-shard-size --names --timeout " + SECURITY,
     "generate": "--run-dir --model --prompt --tokens --temperature --top-k --seed",
-    "report": "",
+    "report": "--tracker --watch " + SECURITY,
     "version": "",
 }

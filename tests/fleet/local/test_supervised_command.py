@@ -51,6 +51,8 @@ def supervise(
     is_complete=lambda: False,
     stop_when=lambda: False,
     gives_up=lambda _: False,
+    evaluates=None,
+    ends_with_commands=False,
     **bounds,
 ):
     with closing(FleetJournal(fleet.files.metrics_of("fleet"), fleet.said.append)) as journal:
@@ -66,6 +68,8 @@ def supervise(
             journal=journal,
             is_complete=is_complete,
             gives_up=gives_up,
+            evaluate_command=evaluates and fleet.spec("evaluator", evaluates),
+            ends_with_commands=ends_with_commands,
         )
         return fleet.run(supervisor, once(stop_when))
 
@@ -86,6 +90,27 @@ def test_journal_decides_the_meaning_of_exit_code_0(fleet, script, word, exit_co
     outcome = supervise(fleet, script + "exit 0")
     assert (outcome.name, outcome.exit_code, states(fleet)) == (word, exit_code, [state])
     assert fleet.restarts() == {}
+
+
+READY = "until [ -e ready ]; do sleep 0.02; done; "
+LAST_ON_TERM = f"trap 'exit 0' TERM; touch ready; {FOREVER}"
+OUTLASTS = "touch ready; until grep -q done metrics/fleet.jsonl; do sleep 0.02; done; sleep 0.1"
+
+
+@pytest.mark.parametrize(
+    ("learner", "evaluates", "has_length", "state"),
+    [
+        (FINISHES, OUTLASTS, True, "done"),
+        (LEAVES, LAST_ON_TERM, False, "done"),
+        (FINISHES, "touch ready; exit 64", True, "failed"),
+    ],
+)
+def test_the_hub_waits_for_an_evaluation_script_which_cannot_fail_the_run(
+    fleet, learner, evaluates, has_length, state
+):
+    options = {"evaluates": evaluates, "ends_with_commands": not has_length}
+    assert supervise(fleet, READY + learner, **options).name == "complete"
+    assert states(fleet)[0] == state
 
 
 def test_the_others_train_on_when_one_ends_by_itself(fleet):

@@ -1,0 +1,82 @@
+"""Reads a run's curves from its stores, and turns them into figures, a plot and a file."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.storage.curve_files import decode_curves, rows_of
+from decoupled_diloco.storage.files import storage_errors, write_file
+from decoupled_diloco.storage.records import read_file
+from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
+from decoupled_diloco.values.curves import Curve, Curves
+from diloco_fleet.report.plots import new_figure, plot_text, save_figure
+
+PLOT: Final = "curves.png"
+_LARGEST: Final = 1e100
+"""Matplotlib cannot scale an axis to the largest floats."""
+
+
+def curve_files(folder: Path) -> list[Path]:
+    """Returns the files of curves in a snapshot, a store, or the stores of a run directory."""
+    within = f"{group_name(0)}/{CURVES_FILE}"
+    return [path for x in (CURVES_FILE, within, f"store*/{within}") for path in folder.glob(x)]
+
+
+def read_curves(paths: Iterable[Path]) -> Curves:
+    """Returns the newest of the stores' curves; empty ones without any.
+
+    Raises:
+        DilocoError: STORE_CORRUPT, STORE_TOO_NEW or STORAGE_FAILED.
+    """
+
+    def read(path: Path) -> Curves:
+        with storage_errors(path, "reading"):
+            return read_file(path, decode_curves)
+
+    def progress(curves: Curves) -> tuple[int, ...]:
+        return curves.term, sum(curve[-1].global_step for curve in named(curves).values())
+
+    return max(map(read, paths), key=progress, default=Curves())
+
+
+def named(curves: Curves) -> dict[str, Curve]:
+    """Returns every curve by its title, the evaluations first."""
+    titled = {f"evaluation {name}": curve for name, curve in curves.evaluations.items()}
+    return titled | ({"training loss": curves.losses} if curves.losses else {})
+
+
+def curve_figures(curves: Mapping[str, Curve]) -> list[tuple[str, str]]:
+    """Returns the title of each curve, and its first and its newest value in words."""
+    return [
+        (
+            title,
+            f"{curve[0].value:.5g} at global step {curve[0].global_step:,}, {curve[-1].value:.5g} "
+            f"at {curve[-1].global_step:,} after {curve[-1].num_tokens:,} tokens",
+        )
+        for title, curve in curves.items()
+    ]
+
+
+def write_curves(curves: Curves, folder: Path) -> None:
+    """Writes ``curves.png``, and ``curve_points.json`` with every point.
+
+    Raises:
+        DilocoError: DISK_FULL or STORAGE_FAILED.
+    """
+    titled = named(curves)
+    points = {title: rows_of(curve) for title, curve in titled.items()}
+    write_file(folder / "curve_points.json", json.dumps(points, ensure_ascii=False) + "\n")
+    num_columns = min(len(titled), 2)
+    num_rows = math.ceil(len(titled) / num_columns)
+    figure = new_figure(9, 3.2 * num_rows)
+    for number, (title, curve) in enumerate(titled.items(), 1):
+        axes = figure.add_subplot(num_rows, num_columns, number)
+        values = [x.value if abs(x.value) < _LARGEST else math.nan for x in curve]
+        axes.plot([x.global_step for x in curve], values, marker="." if len(curve) < 64 else "")
+        axes.set(title=plot_text(title), xlabel="global step")
+        axes.grid(visible=True, alpha=0.3)
+    save_figure(figure, folder / PLOT)

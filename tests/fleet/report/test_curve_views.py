@@ -1,0 +1,78 @@
+"""The terminal, `diloco report` and the trackers show a run's curves, and its names as text."""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+from contextlib import closing, nullcontext
+
+import pytest
+from click.testing import CliRunner
+from rich.console import Console
+
+from decoupled_diloco.rpc.curves import curves_to
+from decoupled_diloco.storage.curve_files import encode_curves
+from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.curves import Curves, Point
+from diloco_fleet.commands.report import command
+from diloco_fleet.report import curves as reported
+from diloco_fleet.report import trackers
+from diloco_fleet.view.live import Scene, render
+from tests.support.learner.published_kit import synchronizer
+
+NAME = "[red]$x^$:smile:"
+CURVES = (
+    Curves(term=1, losses=(Point(1, 10, 4.0), Point(2, 20, 3.0), Point(3, 30, 2.0)))
+    .with_evaluation(0, 0, {NAME: 1.7e308})
+    .with_evaluation(1, 10, {NAME: math.nan})
+    .with_evaluation(2, 20, {NAME: -1.7e308})
+)
+
+
+@pytest.mark.parametrize(("encoding", "bars"), [("utf-8", "█?▁"), ("ascii", "->")])
+def test_the_terminal_draws_each_curve(encoding, bars):
+    status = admin_pb2.GetStatusResponse(curves=curves_to(CURVES))
+    status.curves.evaluations.add(name="\x1b[2J", points=[{"value": 1}])
+    console = Console(width=140, file=io.TextIOWrapper(io.BytesIO(), encoding), record=True)
+    console.print(render(Scene(run_id="run", address="", status=status)))
+    text = console.export_text()
+    assert f"evaluation {NAME}  1.7e+308 {bars} -1.7e+308 at global step 2" in text
+    assert "2 at global step 3" in text
+    assert "\x1b" not in text
+
+
+@pytest.mark.parametrize("source", ["store", "address"])
+def test_a_fleet_that_was_started_by_hand_has_a_report(tmp_path, monkeypatch, source):
+    monkeypatch.chdir(tmp_path)
+    if source == "store":
+        (tmp_path / "store/group-000").mkdir(parents=True)
+        (tmp_path / "store/group-000/curves.json").write_bytes(encode_curves(CURVES))
+        result = CliRunner().invoke(command, ["store"], catch_exceptions=False)
+        assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
+    else:
+        monkeypatch.setattr(reported, "save_figure", lambda *_: None)
+        with synchronizer() as fleet:
+            fleet.engine.curves.current = CURVES
+            result = CliRunner().invoke(command, [fleet.address], catch_exceptions=False)
+    assert "training loss: 4 at global step 1, 2 at 3 after 30 tokens" in result.output
+    points = json.loads((tmp_path / "curve_points.json").read_text())
+    assert points[f"evaluation {NAME}"][1] == [1, 10, None]
+
+
+def test_trackers_get_each_point_once_and_all_again_after_a_restore(tmp_path, monkeypatch):
+    runs = []
+
+    def opened(*_):
+        runs.append(rows := [])
+        return nullcontext(lambda values, step: rows.append((step, sorted(values))))
+
+    monkeypatch.setattr(trackers, "check_trackers", lambda _: None)
+    monkeypatch.setitem(trackers._OPENERS, "mock", opened)
+    first = Curves(losses=CURVES.losses[:2])
+    with closing(trackers.CurveTrackers(["mock"], tmp_path, "run")) as sending:
+        sending.send(first)
+        sending.send(first.with_evaluation(1, 10, {"x": 1}))
+        sending.send(Curves(restored_term=2, losses=CURVES.losses[:1]))
+    loss = ["tokens", "train/loss"]
+    assert runs == [[(1, loss), (2, loss), (1, ["evaluation/x", "tokens"])], [(1, loss)]]
