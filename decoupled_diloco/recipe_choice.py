@@ -37,8 +37,8 @@ def given_in(loaded: Loaded[RunSettings]) -> frozenset[str]:
     return frozenset(name for name, origin in loaded.origins.items() if origin != "default")
 
 
-def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
-    """Returns one line with the recipe, its reason, and the values that the run has for it."""
+def explain_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
+    """Returns the name of the recipe with its reason. The arguments are as for the load."""
     run, given = loaded.value, given_in(loaded)
     if stored.get("recipe") == run.recipe:
         why = "as stored"
@@ -49,10 +49,21 @@ def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> s
     else:
         name = next(x for x in DECIDING if x in given)
         why = f"because {name} is given; add --recipe fast to take its other values"
-    is_open = run.recipe == FAST and not (given | stored.keys()) & LONG_INTERVAL.keys()
+    return f"recipe {run.recipe} ({why})"
+
+
+def is_interval_open(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> bool:
+    """Whether H and P are the recipe's, so that the first join may still replace them."""
+    decided = given_in(loaded) | stored.keys()
+    return loaded.value.recipe == FAST and decided.isdisjoint(LONG_INTERVAL)
+
+
+def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:
+    """Returns one line with `explain_recipe` and the run's values for what a recipe sets."""
+    run, is_open = loaded.value, is_interval_open(loaded, stored)
     unless = " (both 24 if the model or the hub needs it)" if is_open else ""
     return (
-        f"recipe {run.recipe} ({why}): {run.outer_optimizer} at rate {run.outer_learning_rate:g} "
-        f"and momentum {run.outer_momentum:g}, {run.codec_up} up and {run.codec_down} down, "
-        f"H = {run.sync_interval}, P = {run.num_fragments}{unless}"
+        f"{explain_recipe(loaded, stored)}: {run.outer_optimizer} at rate "
+        f"{run.outer_learning_rate:g} and momentum {run.outer_momentum:g}, {run.codec_up} up and "
+        f"{run.codec_down} down, H = {run.sync_interval}, P = {run.num_fragments}{unless}"
     )

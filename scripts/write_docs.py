@@ -82,7 +82,7 @@ Learners get `[run]` from the synchronizer.
 ```toml
 [run]
 num_learners = 4
-codec_up = "int8"
+quorum = 2
 
 [trainer]
 preset = "mini"
@@ -94,6 +94,27 @@ data = ["my-texts/"]
 `diloco run` has its own defaults for `run_id` and `total_global_steps`. `diloco simulate` and
 `diloco plan` read `[model]` and `[run]`, with variables named `DILOCOSIM_<NAME>`.
 
+## Recipes
+
+The setting `recipe` chooses the defaults for merging and for the traffic. Every start prints it.
+
+| | `fast` | `classic` |
+| --- | --- | --- |
+| Outer optimizer, at rate 0.4 and momentum 0.7 | `isoloco-wide` | `nesterov` |
+| `codec_up`, `codec_down` | `int4` | `bf16` |
+| `sync_interval` (H), `num_fragments` (P) | 12 | 24 |
+| Steps that a learner takes while a round is in flight | kept | overwritten |
+
+- A new run is `fast`, unless it gives one of these settings, `overlap`, `merge`, `granularity`,
+  `outer_tile` or `error_feedback`. With `--recipe fast`, they override only their own values.
+- A stored run, and a branch of it, keep their recipe and its values. That of release 0.5.0 and
+  earlier is `classic`. Those releases' learners can join a `fast` run, but not their synchronizers.
+- The first join takes H = P = 24 if neither is given, and either the hub has too little memory, or
+  the run has `total_global_steps` and a model with under 24 fragments, which H = 12 would shorten.
+- Under `classic`, `diloco run` gives the shipped trainer `isoloco` to pre-train on text with AdamW.
+- `diloco simulate`, `RunSettings()` and the tables below have the defaults of `classic`. In Python,
+  `RunSettings.from_recipe("fast", quorum=2)` builds the settings of a recipe.
+
 ## Changing a run's settings
 
 A store records the settings of `[run]` in `settings.json`. To change one, stop every synchronizer,
@@ -103,6 +124,7 @@ and start them with the new value. The log lists what was kept, and every change
 | --- | --- | --- |
 | `total_tokens`, `total_global_steps` | yes, also from one to the other | train on |
 | `sync_interval`, `codec_up`, `codec_down` | yes | train on |
+| `recipe` | yes; stored values stay | need a restart |
 | `quorum` | no; use `diloco quorum set` at any time | train on |
 | `outer_optimizer` and its settings | yes; the momentum carries over | train on |
 | `strategy`, `num_fragments`, `overlap` | if the layout stays the same | need a restart |
@@ -120,10 +142,10 @@ A setting that you leave out keeps its stored value. To unset it, give its defau
 - A stored value that conflicts with a given one returns to its default.
 - A standby takes the value of its leader.
 - A list of all settings, as `diloco prepare` writes it for the chart and Compose, is complete. A
-  setting that it lacks has its default.
+  setting that it lacks has the default of the run's recipe.
 
-The settings of the data, the layout, the outer optimizer and the trainer, and `weighting`, never
-return to their defaults by themselves. A store of release 0.5.0 or earlier remembers only those.
+The settings of the data, the layout, the outer optimizer and the trainer, `recipe` and `weighting`
+never return to their defaults by themselves. A store of 0.5.0 or earlier remembers only those.
 
 ## Your own script
 

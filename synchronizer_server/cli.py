@@ -43,8 +43,7 @@ _NOT_OF_OWNERS: Final = (*_ONLY_OF_SERVE, "store", "checkpoint_every")
 
 _MAIN_OPTIONS: Final = (
     "config_file", "address", "store", "run_id", "num_learners", "quorum", "total_global_steps",
-    "total_tokens",
-    "http_address",
+    "total_tokens", "recipe", "http_address",
 )  # fmt: skip
 
 _config_option = click.option(

@@ -29,7 +29,7 @@ def run_fleet(
 
     Args:
         files: the run directory.
-        settings: by section.
+        settings: by section. The recipe is classic unless they give another.
         kills: global steps at which one of the latest contributors gets SIGKILL; put off while
             there is only one.
         seed: of the choice among them.
@@ -37,6 +37,7 @@ def run_fleet(
     Raises:
         RuntimeError: the run failed, or merged nothing for ten minutes.
     """
+    settings = {**settings, "run": {"recipe": "classic", **settings.get("run", {})}}
     files.config.write_text(
         "".join(
             f"[{section}]\n" + "".join(f"{k} = {toml_value(v)}\n" for k, v in values.items())

@@ -39,7 +39,7 @@ class Synchronizer(Process):
         stack: stops it with SIGTERM when it closes.
         folder: takes its store and its log.
         learners: planned learners.
-        flags: further flags of ``serve``.
+        flags: further flags of ``serve``. The recipe is classic unless they give another.
         port: to listen on; 0 for any.
         program: the module that is run, and its arguments before ``serve``.
     """
@@ -57,7 +57,7 @@ class Synchronizer(Process):
         self.address = f"127.0.0.1:{port}"
         self._page = f"http://127.0.0.1:{page}/metrics"
         command = [
-            *(sys.executable, "-m", *program, "serve", *flags),
+            *(sys.executable, "-m", *program, "serve", "--recipe", "classic", *flags),
             *("--address", self.address, "--http-address", f"127.0.0.1:{page}"),
             *("--store", str(folder / "store"), "--run-id", "load"),
             *("--num-learners", str(learners), "--drain-s", "5"),

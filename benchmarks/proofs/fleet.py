@@ -133,7 +133,12 @@ def play(root: Path, arguments: list[str], num_steps: int, blows: tuple[Blow, ..
     files, strikes, left = RunFiles(root), [], list(blows)
     root.parent.mkdir(parents=True, exist_ok=True)
     print(f"{root.name}: diloco run {' '.join(arguments)}")
-    flags = f"--learners={NUM_LEARNERS}", *arguments, f"--global-steps={num_steps}"
+    flags = (
+        "--recipe=classic",
+        f"--learners={NUM_LEARNERS}",
+        *arguments,
+        f"--global-steps={num_steps}",
+    )
     with ExitStack() as stack:
         process = start_run(stack, root, *flags)
         while not process.has_ended():

@@ -22,6 +22,8 @@ from decoupled_diloco.config.loading import click_options, load_settings
 from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
+from decoupled_diloco.recipe_choice import explain_recipe
+from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
 from diloco_fleet.planning.chart_values import (
@@ -118,11 +120,11 @@ class _Plan(NamedTuple):
     "intervals",
     type=_POSITIVE,
     multiple=True,
-    help="sync interval [default: 24, and values that suit the link]",
+    help="sync interval [default: the recipe's, and values that suit the link]",
 )
 @click.option(
     "--codec", "codecs", type=click.Choice(list(CODEC_BITS)), multiple=True,
-    help="codec [default: bf16, int8, int4]",
+    help="codec [default: int4; under classic also bf16 and int8]",
 )  # fmt: skip
 @click.option("--sites", type=_POSITIVE, help="datacenters that share the learners; sizes relays")
 @click.option("--all", "show_all", is_flag=True, help="show all combinations, not the best per M")
@@ -146,7 +148,13 @@ def command(
     For example: diloco plan --params 70e9 --chips 600000 --link 10Gbit. Repeat -M, -K, -H or
     --codec to choose what is compared. Give each once to size a run that you have chosen.
     """
-    model, run = load_fleet(flags, config)
+    # These count as given, so that the plan has the recipe of a run with the same flags.
+    compared = {
+        "sync_interval": min(intervals, default=None),
+        "codec_up": min(codecs, default=None),
+    }
+    model, loaded = load_fleet(flags | compared, config)
+    run = loaded.value
     if values_file is not None:
         _check_values_file(values_file, model, flags)
         flags["standby"] = True
@@ -176,7 +184,7 @@ def command(
     if as_json:
         click.echo(json.dumps(_document(plan), indent=2))
     else:
-        _print(plan, show_all=show_all)
+        _print(plan, explain_recipe(loaded, {}), show_all=show_all)
     if png is not None:
         save_figure(_draw(model, options, best), png)
     if values_file is not None:
@@ -187,6 +195,7 @@ def command(
 def _document(plan: _Plan) -> dict[str, object]:
     parts = {"rank": asdict(plan.sized.rank), "site": plan.site and asdict(plan.site)}
     return {
+        "recipe": plan.run.recipe,
         "recommended": plan.best and asdict(plan.best),
         "options": [asdict(x) for x in plan.options],
         "sizing": asdict(plan.sizing) | parts,
@@ -254,12 +263,12 @@ def _length_text(plan: _Plan) -> str:
     )
 
 
-def _print(plan: _Plan, *, show_all: bool) -> None:
+def _print(plan: _Plan, recipe: str, *, show_all: bool) -> None:
     model, run, hub, hosts, options, best, sized, sizing, site = plan
     # A fixed width keeps a narrow terminal from truncating numbers.
-    click.echo(f"{_assumptions(model, run, hub, hosts)}\n")
+    click.echo(f"{_assumptions(model, run, hub, hosts)}\nThis is for the {recipe}.\n")
     Console(width=160).print(_table(options if show_all else _best_of_each(options), best))
-    click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing)}\n")
+    click.echo(f"\n{_LEGEND}\n\n{_advice(model, options, best)}\n\n{_shards_text(sizing, run)}\n")
     Console(width=160).print(_sizing_table(sizing))
     click.echo(f"\n{_rank_text(sized.rank, hosts)}\n")
     for text in (*_unused_texts(plan), *_open_files_texts(plan)):
@@ -330,6 +339,7 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "step": with_unit(model.step, TIME),
         "link": with_unit(model.link, RATE),
         "latency": with_unit(model.latency, TIME),
+        **({} if run.recipe == CLASSIC else {"recipe": run.recipe}),
         "outer-optimizer": run.outer_optimizer,
         "shard-memory": with_unit(hub.shard_memory, _BYTES),
         "shard-link": with_unit(hub.shard_link, RATE),
@@ -395,7 +405,7 @@ def _advice(model: FleetModel, options: Sequence[Option], best: Option | None) -
     )
 
 
-def _shards_text(sizing: Sizing) -> str:
+def _shards_text(sizing: Sizing, run: RunSettings) -> str:
     needed, count = sizing.shards_needed, sizing.num_shards
     answer = "no shards" if count == 1 else f"{count} shards"
     if count > 1 and sizing.num_replicas > 1:
@@ -407,7 +417,7 @@ def _shards_text(sizing: Sizing) -> str:
         f"{needed['link']}."
     )
     if sizing.matrices.threads:
-        text += f"\n{_matrices_text(sizing.matrices)}"
+        text += f"\n{_matrices_text(sizing.matrices, run)}"
     if shared := round(sizing.shared_snapshot_bytes):
         text += (
             f"\nSnapshots take {size(shared)} more, in a folder or bucket that all shards reach."
@@ -419,7 +429,7 @@ def _shards_text(sizing: Sizing) -> str:
     return f"{text}\nThat is too few. Give {', or '.join([*more, ' and '.join(remedies)])}."
 
 
-def _matrices_text(load: MatrixLoad) -> str:
+def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
     holder = "each shard" if load.bits_per_s else "the synchronizer"
     text = (
         f"Assuming --width {load.width}, flattening keeps {load.busy_cores:.1f} more cores busy. "
@@ -429,6 +439,11 @@ def _matrices_text(load: MatrixLoad) -> str:
     if load.bits_per_s:
         rate = with_unit(load.bits_per_s, RATE)
         text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
+    if run.recipe == FAST:
+        text += (
+            " With fewer cores than it keeps busy, the hub warns and steps as Nesterov does, so "
+            "the run keeps its speed but learns less per token."
+        )
     return textwrap.fill(text, 100, break_on_hyphens=False)
 
 

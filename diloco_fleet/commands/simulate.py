@@ -16,6 +16,7 @@ from rich.console import Console
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability
 from diloco_fleet.planning.baselines import BASELINES
@@ -58,7 +59,8 @@ def command(
     links and faults.
     Quantities take units: --chips 2.4m --duration 2h --link 5Gbit --latency 40ms.
     """
-    model, run = load_fleet(flags, config)
+    model, loaded = load_fleet(flags, config, recipe=CLASSIC)  # It has the paper's H and P.
+    run = loaded.value
     if tape is not None:
         _check_target(tape)
     recorded = None if tape is None else SyntheticTape()

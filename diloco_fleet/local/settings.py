@@ -38,8 +38,13 @@ from decoupled_diloco.config.loading import (
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.layout import MAX_SHARDS
-from decoupled_diloco.recipe_choice import describe_recipe, given_in, load_with_recipe
-from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL
+from decoupled_diloco.recipe_choice import (
+    describe_recipe,
+    given_in,
+    is_interval_open,
+    load_with_recipe,
+)
+from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -437,7 +442,6 @@ def resolve(
     # The file of an earlier release has no recipe, and gives all the settings that decide it.
     is_stored = "outer_optimizer" in _read(stored, "run") and "recipe" not in sources.given("run")
     recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
-    is_open = run.value.recipe == FAST and not (given_in(run) | begun.keys()) & LONG_INTERVAL.keys()
     fleet.value.slow_factors(run.value.num_learners)
     _check_sites(fleet, run.value.num_learners)
 
@@ -451,7 +455,7 @@ def resolve(
         fleet=fleet,
         recipe=recipe,
         notes=(*warnings, *notes),
-        left_open=frozenset(LONG_INTERVAL if is_open else ()),
+        left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
     )
 
 

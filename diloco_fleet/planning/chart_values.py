@@ -7,6 +7,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import MOST_OF_LINK, FleetModel
 from diloco_fleet.planning.ranks import STATE_COPY_BYTES, RankLoad
@@ -110,6 +111,8 @@ def _run(run: RunSettings) -> Values:
     """Returns what the planner chose, and each other setting that is not at its default."""
     settings, defaults = asdict(run), asdict(RunSettings())
     defaults |= RunSettings.defaults_given(settings)
+    defaults |= RunSettings.defaults_of(run.recipe, run.outer_optimizer)
+    defaults["recipe"] = CLASSIC  # as for every run that gives H and the codecs
     del settings["num_learners"]  # The chart counts them.
     chosen = ("quorum", "sync_interval", "codec_up", "codec_down")
     return {name: x for name, x in settings.items() if name in chosen or x != defaults[name]}

@@ -13,8 +13,6 @@ from synchronizer_server.capacity import costs
 
 _LONGER_SIDE: Final = 4
 """Of the largest matrix, in widths."""
-_COPIES: Final = 4
-"""Of the largest matrix: its parts as they arrive, the whole, the squares, and the result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +57,6 @@ def size_matrices(model: FleetModel, run: RunSettings, width: int, num_shards: i
         busy_cores=fragment * element_s / period_s,
         threads=threads,
         round_s=busiest * element_s / threads,
-        memory_bytes=_COPIES * costs.FP32_BYTES * largest,
+        memory_bytes=costs.MATRIX_COPIES * costs.FP32_BYTES * largest,
         bits_per_s=2 * 8 * costs.FP32_BYTES * moved / period_s,
     )

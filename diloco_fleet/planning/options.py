@@ -10,7 +10,8 @@ from typing import Final
 
 import click
 
-from decoupled_diloco.config.loading import CommandT, click_options, load_settings
+from decoupled_diloco.config.loading import CommandT, Loaded, click_options, load_settings
+from decoupled_diloco.recipe_choice import load_with_recipe
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 
@@ -19,7 +20,7 @@ ENV_PREFIX: Final = "DILOCOSIM_"
 
 _SECTIONS: Final[Mapping[str, type]] = {"model": FleetModel, "run": RunSettings}
 _OF_RUN: Final = (
-    "num_fragments", "overlap", "grace", "grace_gamma", "grace_min", "lease_timeout_s",
+    "recipe", "num_fragments", "overlap", "grace", "grace_gamma", "grace_min", "lease_timeout_s",
     "push_timeout_s",
 )  # fmt: skip
 
@@ -33,8 +34,10 @@ def fleet_options(*, of_run: Collection[str] = ()) -> Callable[[CommandT], Comma
     return lambda command: config(click_options(FleetModel)(run(command)))
 
 
-def load_fleet(flags: Mapping[str, object], file: Path | None) -> tuple[FleetModel, RunSettings]:
-    """Resolves flag > environment > file > default.
+def load_fleet(
+    flags: Mapping[str, object], file: Path | None, *, recipe: str | None = None
+) -> tuple[FleetModel, Loaded[RunSettings]]:
+    """Resolves flag > environment > file > default. Without ``recipe``, a new run's applies.
 
     Raises:
         UsageError: as `load_settings`.
@@ -43,4 +46,5 @@ def load_fleet(flags: Mapping[str, object], file: Path | None) -> tuple[FleetMod
         load_settings, flags=flags, environ=os.environ, file=file, others=_SECTIONS,
         prefix=ENV_PREFIX,
     )  # fmt: skip
-    return load(FleetModel, section="model").value, load(RunSettings, section="run").value
+    model, assumed = load(FleetModel, section="model").value, {"recipe": recipe} if recipe else {}
+    return model, load_with_recipe(lambda x: load(RunSettings, section="run", defaults=x), assumed)

@@ -9,6 +9,7 @@ from typing import Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability, measure_availability
 from diloco_fleet.planning.distance import at_distance
@@ -140,12 +141,13 @@ def survey(
         quorums: values of K; those above M are skipped. Defaults to 1, M / 2 and M.
         intervals: values of H. Defaults to the H of ``run``, its first doubling at which links,
             ranks, shards and rounds keep up with the largest codec, and twice that.
-        codecs: defaults to `CODECS`.
+        codecs: defaults to the codec of a fast ``run``, and otherwise to `CODECS`.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
-    codecs = sorted(set(codecs or CODECS), key=CODEC_BITS.__getitem__, reverse=True)
+    usual = [run.codec_up] if run.recipe == FAST and run.codec_up in CODEC_BITS else CODECS
+    codecs = sorted(set(codecs or usual), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()
     limits = _Limits(model, hosts, hub or Hub(), num_sites)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout.in_flight import most_on_device, most_pinned
+from decoupled_diloco.layout.in_flight import most_on_device, most_pinned, most_retained
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
@@ -115,11 +115,15 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     own, copy = model.params / holders, STATE_COPY_BYTES * model.params / num_ranks
     relayed = 0.0 if hosts.rank_routes else model.params - own
     fragment_bytes = costs.FP32_BYTES * model.params / run.num_fragments / num_ranks
+    span, keeps_steps = longest_span(run.num_fragments), run.keeps_delayed_steps
+    if keeps_steps:
+        retained = most_retained(run.overlap, _slowest_span(model, run))
+        memory += costs.FP32_BYTES * retained / run.num_fragments
     return RankLoad(
         num_ranks=num_ranks,
         num_holders=holders,
         memory_bytes=own * memory + copy + relayed * sum(wire) * _share_in_flight(run),
-        pinned_bytes=fragment_bytes * most_pinned(run.overlap, longest_span(run.num_fragments)),
+        pinned_bytes=fragment_bytes * most_pinned(run.overlap, span, keeps_steps=keeps_steps),
         device_bytes=fragment_bytes * most_on_device(),
         busy_cores=(own * cpu_ns + relayed * _passing_ns(run)) * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,

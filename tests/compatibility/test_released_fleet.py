@@ -31,6 +31,7 @@ batch_size = 2
 [fleet]
 data = ["{ROOT / "LICENSE"}"]
 """
+DEFAULT_RECIPE = SETTINGS.replace("num_fragments = 4\nsync_interval = 4\n", "")
 AUTO_WITH_DECAY = SETTINGS.replace(
     "[run]",
     '[run]\ncodec_up = "auto"\ncodec_down = "auto"\n'
@@ -101,8 +102,9 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
         pytest.param("released", SETTINGS, marks=pytest.mark.release),
         ("today", SETTINGS),
         pytest.param("today", AUTO_WITH_DECAY, marks=pytest.mark.release),
+        pytest.param("today", DEFAULT_RECIPE, marks=pytest.mark.release),
     ],
-    ids=[*VERSIONS, "auto with decay"],
+    ids=[*VERSIONS, "auto with decay", "default recipe"],
 )
 @pytest.mark.parametrize("sources", in_ci(OLDEST), indirect=True)
 def test_shipped_trainers_of_both_versions_train_one_model(

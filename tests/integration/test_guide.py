@@ -77,7 +77,7 @@ def test_the_planned_values_render_for_the_hub_and_both_sites(clone):
     jobs = [x for x in yaml.safe_load_all(printed) if x and x["kind"] == "Job"]
     islands = [x["spec"] for x in jobs if x["metadata"]["name"].startswith("learner")]
     assert [x["parallelism"] for x in islands] == [2, 2]
-    assert "isoloco" in printed
+    assert re.search(r"DILOCO_RECIPE: \"?fast", printed)
 
 
 def test_two_nodes_pass_the_check_of_an_island(clone):

@@ -9,7 +9,7 @@ MODEL = """--json --config --chips --params --duration --seed --mtbi --slice-chi
     --speed-spread --stragglers --slowdown --slowdown-every --slowdown-for --link
     --latency --loss --commit --scavenged --day --night --failover-every
     --redis-loss-every --redis-loss-for --num-fragments --overlap --grace --grace-gamma
-    --grace-min --lease-timeout-s --push-timeout-s"""
+    --grace-min --lease-timeout-s --push-timeout-s --recipe"""
 CORPUS = "--data --text-field --max-bad-fraction --tokenizer --model --init-from"
 CORPUS += " --data-weights --held-out-data --token-dtype --corpus-format"
 SURFACE = {
@@ -28,7 +28,7 @@ SURFACE = {
         --data-lease-length --max-outer-gradient-norm --quarantine-after --norm-bound-factor
         --loss-tolerance --stall-after-s --keep-snapshots --snapshot-timeout-s --lease-timeout-s
         --heartbeat-interval-s --heartbeat-timeout-s --push-floor-s --push-timeout-s
-        --data-cache-mb --automatic --help-all """
+        --data-cache-mb --automatic --recipe --help-all """
     + CORPUS,
     "prepare": "--settings-only --run-dir --key-file --config --data-mode " + CORPUS,
     "status": "--run-dir --address --json --watch " + SECURITY,

@@ -121,7 +121,8 @@
 {{- if and ($v.snapshots).skipData (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
 {{- fail "snapshots.skipData needs a run with run.data_mode leases; remove it" }}
 {{- end }}
-{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $declared.run.num_fragments.default)) }}
+{{- $usual := ternary 12 $declared.run.num_fragments.default (eq (lower ($run.DILOCO_RECIPE | default "")) "fast") }}
+{{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $usual)) }}
 {{- $overlap := atoi ($run.DILOCO_OVERLAP | default (toString $declared.run.overlap.default)) }}
 {{- if and $fragments (ge $overlap $fragments) }}
 {{- fail (printf "run.overlap is %d, but each round in flight needs one of the %d fragments; lower it, or raise run.num_fragments" $overlap $fragments) }}

@@ -8,8 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
 
+from decoupled_diloco.settings import RunSettings
 from diloco_fleet.cli import main
+from diloco_fleet.local.settings import resolve
 from diloco_fleet.replay.stats import stats_of
 from synchronizer_server.tape.reader import Tape
 
@@ -86,15 +89,24 @@ def test_the_plan_recommends_what_fits_the_link(diloco) -> None:
 
 
 def test_reliable_chips_are_not_split_into_learners(diloco, tmp_path) -> None:
-    text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png")
+    text = diloco("plan --chips 8 --params 1B --duration 1h --png plan.png --recipe classic")
     assert "num_learners = 1, quorum = 1, sync_interval = 24" in text
     assert "18.0 GB" in text, "8 learners in bf16: 0.3 GB and 17.67 bytes per parameter"
     assert "iB" not in text, "both tables use decimal units"
     assert (tmp_path / "plan.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_the_default_plan_and_its_values_have_the_recipe_of_a_new_run(diloco, tmp_path) -> None:
+    text = diloco("plan --chips 8 --params 1B --duration 1h -M 2 -K 1 --values plan.yaml")
+    assert "recipe fast (the default" in text
+    assert re.search(r"flattening keeps .* cores busy.*With fewer cores", " ".join(text.split()))
+    values = yaml.safe_load((tmp_path / "plan.yaml").read_text())["run"]
+    run = resolve(values | {"total_global_steps": 0}, {}, None, default_run_id="run").run.value
+    assert run == RunSettings.from_recipe("fast")
+
+
 def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> None:
-    text = diloco("plan --duration 1h -M 2 --params 7e9")
+    text = diloco("plan --duration 1h -M 2 --params 7e9 --recipe fast")
     flags = text.splitlines()[0].removeprefix("Assuming ")
     assert "--chips 600000" in flags
     assert diloco(f"plan --duration 1h -M 2 {flags}") == text
@@ -102,7 +114,7 @@ def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> No
 
 def test_the_printed_assumptions_include_the_budgets_of_ranks_and_shards(diloco) -> None:
     budgets = "--ranks 2 --rank-memory 1GB --rank-cores 0.5 --rank-link 1Gbit --shard-memory 8GB"
-    text = diloco(f"{SIZED} {budgets}")
+    text = diloco(f"{SIZED} {budgets} --outer-optimizer nesterov")
     assert diloco(f"{SIZED} {text.splitlines()[0].removeprefix('Assuming ')}") == text
 
 
