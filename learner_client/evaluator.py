@@ -67,6 +67,7 @@ class PublishedCopy:
 
         Only the values of rank 0 count, so reduce them over the ranks first. The others need not
         call it. If a restore has abandoned the copy meanwhile, they are dropped with a warning.
+        That also happens if the synchronizer stays away after SIGTERM or after the run's end.
 
         Args:
             values: numbers or tensors of one element, by name. A run takes 32 names of up to 64

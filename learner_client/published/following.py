@@ -41,15 +41,15 @@ _NAME: Final = "evaluator"
 _POLL_S: Final = 0.2
 _AFTER_STOP_S: Final = 5.0
 """For how long a process that was asked to stop still waits for the synchronizer."""
-LAST_BUFFERS_S: Final = 60.0
-"""Longest wait for a learner to leave a complete run. It offers the final buffers before that."""
+_AFTER_END_S: Final = 60.0
+"""For how long a complete run's synchronizer is awaited, and so are its learners' last buffers."""
 
 
 class Follower:
     """Applies every update while the caller evaluates, so that the whole model travels once.
 
-    It waits for the synchronizer without limit, until ``stop`` is set. Its methods block, and raise
-    `DilocoError` for a permanent failure. The caller must close it.
+    It waits for the synchronizer until the run is complete or ``stop`` is set. Its methods block,
+    and raise `DilocoError` for a permanent failure. The caller must close it.
 
     Args:
         address: ``host:port``, one or several.
@@ -74,7 +74,9 @@ class Follower:
         self._security = security
         self._stop = stop
         self._scratch = scratch
-        self._has_warned = False
+        self._has_warned = self._has_stopped = False
+        self._away_since: float | None = None
+        self._buffers: BufferSet | None = None
         self._newest: Published | None = None
         self._run = admin_pb2.GetRunResponse()
         self._loop = asyncio.new_event_loop()
@@ -93,32 +95,31 @@ class Follower:
         self._loop.close()
 
     def wait(self, is_due: Callable[[Published], bool]) -> Published | None:
-        """Returns the newest copy once it is due; None if it is not, and the process should end."""
-        while True:
+        """Returns the newest copy once it is due. After a stop, only one more may be returned."""
+        while not self._has_stopped:
             self._arrived.clear()
-            if self._following.done() and not self._stop.is_set():
-                self._following.result()
-            if self._stop.is_set():
+            self._has_stopped = self._stop.is_set()
+            if self._has_stopped:
                 self._catch_up()
+            elif self._following.done():
+                self._following.result()
             if (newest := self._newest) is not None and is_due(newest):
                 return newest
-            if self._stop.is_set():
-                return None
-            self._arrived.wait(_POLL_S)
+            self._arrived.wait(0.0 if self._has_stopped else _POLL_S)
+        return None
 
     def model_of(self, copy: Published, *, with_buffers: bool) -> PublishedModel:
         """Returns a copy with the run's newest buffers. Those of a final copy are final too."""
-        buffers = None
+        if with_buffers and copy.is_final:
+            self._try(self._wait_for_last_buffers(), "the buffers may not be the final ones")
         if with_buffers:
-            if copy.is_final:
-                self._submit(self._wait_for_last_buffers()).result()
-            buffers = self._submit(self._retried(self._fetch_buffers)).result()
+            self._try(self._retried(self._fetch_buffers), "the buffers may be out of date")
         return PublishedModel(
             run_id=self._run.settings.run_id,
             global_step=copy.global_step,
             layout=self._layout,
             vectors=copy.vectors,
-            buffers=buffers,
+            buffers=self._buffers,
             unshared=tuple(self._run.unshared_parameters),
             export_names="",
         )
@@ -135,7 +136,20 @@ class Follower:
                 response = await leader.record_evaluation(request)
             return not response.is_abandoned
 
-        return self._submit(self._retried(send)).result()
+        try:
+            return self._submit(self._retried(send)).result()
+        except DilocoError as error:
+            if is_fatal(error):
+                raise
+            _LOG.warning("the curves lack %s at global step %d: %s", dict(values), step, error)
+            return True
+
+    def _try(self, work: Coroutine[object, object, T], otherwise: str) -> T | None:
+        try:
+            return self._submit(work).result()
+        except DilocoError as error:
+            _LOG.warning("%s: %s", otherwise, error)
+            return None
 
     def _warn_of_old_leader(self) -> None:
         if not self._has_warned:
@@ -156,12 +170,8 @@ class Follower:
         """Waits for the updates that are on their way, for as long as they keep arriving."""
         if self._newest is None:
             return
-        try:
-            status = self._submit(self._retried(GrpcTransport.get_status)).result()
-        except DilocoError as error:
-            _LOG.warning("stopping at global step %d: %s", self._newest.global_step, error)
-            return
-        while (step := self._newest.global_step) < status.global_step:
+        status = self._try(self._retried(GrpcTransport.get_status), "the last copy may be old")
+        while status is not None and (step := self._newest.global_step) < status.global_step:
             if not self._arrived.wait(_AFTER_STOP_S):
                 _LOG.warning("stopping at global step %d of %d", step, status.global_step)
                 return
@@ -184,14 +194,12 @@ class Follower:
                 self._newest = replace(copy, is_final=True) if is_last else copy
                 self._arrived.set()
 
-    async def _fetch_buffers(self, leader: GrpcTransport) -> BufferSet | None:
-        buffers = None
+    async def _fetch_buffers(self, leader: GrpcTransport) -> None:
         with if_implemented():
-            buffers = await download_buffers(leader, self._run.settings.run_id)
-        return buffers
+            self._buffers = await download_buffers(leader, self._run.settings.run_id)
 
     async def _wait_for_last_buffers(self) -> None:
-        give_up = time.monotonic() + LAST_BUFFERS_S
+        give_up = time.monotonic() + _AFTER_END_S
         while True:
             status = await self._retried(GrpcTransport.get_status)
             training = [x.learner_id for x in status.learners if x.state in {"joined", "live"}]
@@ -204,17 +212,25 @@ class Follower:
             await asyncio.sleep(_POLL_S)
 
     async def _retried(self, call: Callable[[GrpcTransport], Awaitable[T]]) -> T:
-        """Repeats a call until the leader has answered it."""
-        backoff, reminder, give_up = Backoff(), Reminder(time.monotonic), None
+        """Repeats a call until the leader has answered it, or is unlikely to return."""
+        backoff, reminder = Backoff(), Reminder(time.monotonic)
         while True:
             try:
                 await self._calls.settle()
-                return await call(await self._connected())
+                result = await call(await self._connected())
             except DilocoError as caught:
                 error = self._calls.on_error(caught)
-            if self._stop.is_set():
-                give_up = give_up or time.monotonic() + _AFTER_STOP_S
-            if is_fatal(error) or (give_up is not None and time.monotonic() >= give_up):
+            else:
+                self._away_since = None
+                return result
+            if is_fatal(error):
+                raise error
+            self._away_since = self._away_since or time.monotonic()
+            away_s = time.monotonic() - self._away_since
+            is_over = self._newest is not None and self._newest.is_final
+            if (self._stop.is_set() and away_s > _AFTER_STOP_S) or (
+                is_over and away_s > _AFTER_END_S
+            ):
                 raise error
             if reminder.is_due():
                 _LOG.warning("%s: waiting for the synchronizer: %s", _NAME, error)

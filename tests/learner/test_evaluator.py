@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 import torch
@@ -15,6 +15,7 @@ from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from learner_client import Evaluator, Learner, load_published
 from learner_client.config.settings import EvaluatorSettings
+from learner_client.published import following
 from learner_client.train.evaluate_command import run_beside
 from tests.support.learner import island_cases
 from tests.support.learner.island_ranks import Job
@@ -82,8 +83,23 @@ def test_sigterm_ends_the_loop_after_the_newest_copy():
             first = next(copies)
             train(fleet, first.global_step + 3)
             os.kill(os.getpid(), signal.SIGTERM)
-            assert [(x.global_step, x.is_final) for x in copies] == [(fleet.committed, False)]
+            last = next(copies)
+            assert (last.global_step, last.is_final) == (fleet.committed, False)
+            train(fleet, last.global_step + 1)
+            assert not list(copies), "although the run goes on"
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+def test_a_hub_that_is_gone_after_the_end_does_not_hold_the_loop(monkeypatch, caplog):
+    monkeypatch.setattr(following, "_AFTER_END_S", 0.0)
+    with ExitStack() as evaluating:
+        with hub(total_global_steps=3) as fleet:
+            train(fleet)
+            evaluator = evaluating.enter_context(Evaluator(new_model(), address=fleet.address))
+            assert evaluator.peek().is_final
+        for copy in evaluator:
+            copy.record(loss=1.25)
+    assert "the curves lack {'loss': 1.25} at global step 3" in caplog.text
 
 
 def test_mistakes_are_named():
