@@ -42,6 +42,7 @@ def gram(matrix: Floats, *, rounds: bool = False) -> Floats:
     result = np.empty((len(matrix), len(matrix)), np.float32)
 
     def work(rows: slice, columns: slice) -> None:
+        # On the diagonal, the C kernel itself computes only one triangle.
         block = np.empty_like(result[rows, columns])
         backend.matmul(matrix[rows], matrix[columns].T, block, rounds)
         result[rows, columns], result[columns, rows] = block, block.T

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from decoupled_diloco.kernels import Floats
+from decoupled_diloco.kernels.backend import num_threads
 from decoupled_diloco.layout import Layout, Piece, Range, Role
 
 _MIN_STACKED_SIDE: Final = 16
@@ -19,6 +23,10 @@ _LARGE_VOCABULARY: Final = 10_000
 a class that the learner does not know, such as Megatron's."""
 _PADDING: Final = 32
 """An output layer's length may differ from the embedding's by one part in so many."""
+_MATRICES_PER_CALLER: Final = 4
+"""So few are changed at once that their copies take about as much memory as the fragment."""
+_THREAD_WORTH: Final = 1 << 20
+"""The elements from which a further thread pays."""
 
 
 class Matrix(NamedTuple):
@@ -54,12 +62,23 @@ class MatrixWork(NamedTuple):
 
     matrices: Sequence[Matrix]
     hook: Callable[[Floats], None]
+    is_thread_safe: bool = False
 
     def apply(self, vector: Floats, start: int = 0) -> None:
         """Changes those that lie in fp32 [n], which holds the fragment from ``start`` on."""
-        for x in self.matrices:
-            if start <= x.start < start + len(vector):
-                self.hook(vector[x.start - start : x.stop - start].reshape(x.rows, x.columns))
+        views = [
+            vector[x.start - start : x.stop - start].reshape(x.rows, x.columns)
+            for x in self.matrices
+            if start <= x.start < start + len(vector)
+        ]
+        # One matrix keeps only a few threads busy, because parts of its work are serial.
+        count = min(num_threads(), len(views) // _MATRICES_PER_CALLER, len(vector) // _THREAD_WORTH)
+        if self.is_thread_safe and count > 1:
+            with ThreadPoolExecutor(count, thread_name_prefix="matrices") as callers:
+                list(callers.map(self.hook, sorted(views, key=np.size, reverse=True)))
+        else:
+            for view in views:
+                self.hook(view)
 
     def aligned(self, ranges: Sequence[Range]) -> list[Range]:
         """Moves each end of a range that cuts a matrix to the nearer end of that matrix.

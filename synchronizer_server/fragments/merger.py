@@ -310,7 +310,8 @@ class Merger:
         if type(optimizer).matrix is OuterOptimizer.matrix:
             return None
         spared = of_vocabulary(self._layout) if self._is_early(global_step, optimizer) else ()
-        return MatrixWork(list(matrices_in(optimizer.pieces, spared)), optimizer.matrix)
+        matrices = list(matrices_in(optimizer.pieces, spared))
+        return MatrixWork(matrices, optimizer.matrix, optimizer.matrix_is_thread_safe)
 
     def take_sum_collectively(
         self, global_step: int, damping: float

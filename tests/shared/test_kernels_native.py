@@ -437,6 +437,19 @@ def test_matmul_gives_the_bits_of_the_reference(inner, rounds, atol, order):
         np.testing.assert_allclose(ours, left @ right, atol=atol)
 
 
+@pytest.mark.parametrize("order", "CF")
+@pytest.mark.parametrize("shape", [(2, 5), (61, 300), (108, 260), (547, 12)])
+def test_matmul_with_the_own_transpose_gives_the_bits_of_the_reference(shape, order):
+    """Only one triangle is computed. The first rows are zero, so they are skipped too."""
+    left = np.random.default_rng(shape).standard_normal(shape, dtype=np.float32).copy(order)
+    left[: len(left) // 4, :256] = 0
+    for right, rounds in itertools.product((left.T, left.T[:, :-1], left.T[:, ::2]), (0, 1)):
+        ours, theirs = np.full((2, len(left), right.shape[1]), np.nan, np.float32)
+        native().matmul(left, right, ours, rounds)
+        reference.matmul(left, right, theirs, rounds)
+        assert ours.tobytes() == theirs.tobytes()
+
+
 def test_matmul_refuses_what_is_no_matrix_of_the_right_size():
     square = np.zeros((2, 2), np.float32)
     any_place = [square[:1], square[:, :1], square[:0], square[0], np.float16(square), b"", None]

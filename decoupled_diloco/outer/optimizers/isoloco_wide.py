@@ -34,6 +34,7 @@ class IsolocoWide(OuterOptimizer):
 
     defaults = Isoloco.defaults
     vocabulary_warm_up = Isoloco.vocabulary_warm_up
+    matrix_is_thread_safe = True
     work_vectors = 2
 
     @classmethod

@@ -1,5 +1,7 @@
 """The flattening for wide models: its mathematics, and the tensors that it covers."""
 
+import threading
+
 import numpy as np
 import pytest
 
@@ -82,6 +84,23 @@ def test_no_bit_depends_on_blocks_threads_or_kernels(monkeypatch, shape):
         use_threads(1)
     monkeypatch.setattr(backend, "matmul", reference.matmul)
     assert flattened(normal(*shape)).tobytes() == expected
+
+
+@pytest.mark.parametrize("is_thread_safe", [False, True])
+def test_only_a_thread_safe_hook_gets_several_matrices_at_once(is_thread_safe):
+    def hook(matrix):
+        callers.add(threading.current_thread())
+        matrix += 1
+
+    callers, vector = set(), np.zeros(1 << 21, np.float32)
+    matrices = [Matrix(i << 18, 512, 512) for i in range(8)]
+    use_threads(2)
+    try:
+        MatrixWork(matrices, hook, is_thread_safe).apply(vector)
+    finally:
+        use_threads(1)
+    assert (vector == 1).all()
+    assert (threading.current_thread() in callers) != is_thread_safe
 
 
 @pytest.mark.parametrize(
