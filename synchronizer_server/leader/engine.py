@@ -295,7 +295,7 @@ class Engine:
     def _publish(self, effect: fx.PublishRound) -> None:
         self.rounds.publish(effect)
         summary = effect.summary
-        self.curves.on_round(summary.global_step, summary.fragment, self.rounds._loss(summary))
+        self.curves.on_round(summary.global_step, summary.fragment, self.rounds.loss_of(summary))
         assert self.layout is not None, "a round needs the layout"
         self.health.peers.on_published(effect.summary, self.layout)
         self.health.on_published(effect.summary)

@@ -242,7 +242,7 @@ class RoundWork:
             sync_s=effect.sync_s,
             step_s=summary.step_s,
             measured_h=summary.measured_h,
-            loss=self._loss(summary),
+            loss=self.loss_of(summary),
             bytes_up=self._totals.bytes_up.total(),
             bytes_down=self._totals.bytes_down.total(),
             **_data(summary),
@@ -266,7 +266,7 @@ class RoundWork:
         learners = {name: x.work for name, x in state.account.items()}
         self._deps.journal.write("account", term=state.term, learners=learners)
 
-    def _loss(self, summary: fx.RoundSummary) -> float | None:
+    def loss_of(self, summary: fx.RoundSummary) -> float | None:
         """Returns the median of the contributors' latest losses, or None without any.
 
         The mean would be dominated by one learner with an extreme loss.
