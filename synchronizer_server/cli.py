@@ -171,7 +171,7 @@ def _run_process(
 @click.option(
     "--skip-data",
     metavar="discarded|SAMPLES",
-    help="With data leases, skip the data of the discarded rounds, or this many samples.",
+    help="Skip the data of the discarded rounds, or with data leases this many samples.",
 )
 @click.option(
     "--once",

@@ -279,6 +279,8 @@ class JoinRequest(_message.Message):
     SITE_FIELD_NUMBER: _builtins.int
     FOLLOWS_TOKENS_FIELD_NUMBER: _builtins.int
     ADDED_TOKENS_FIELD_NUMBER: _builtins.int
+    DATA_LENGTH_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -320,6 +322,10 @@ class JoinRequest(_message.Message):
     """A digest of the tokens that its trainer has added to the tokenizer, in which a difference is
     only a warning. It is not among `fingerprints`, where a leader before 0.6.0 would refuse one.
     """
+    data_length: _builtins.int
+    """With `leases`: the samples per epoch of the data that they belong to; 0 if that is unknown."""
+    release: _builtins.str
+    """The learner's release of this software; empty before 0.6.0."""
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -395,10 +401,12 @@ class JoinRequest(_message.Message):
         site: _builtins.str = ...,
         follows_tokens: _builtins.bool = ...,
         added_tokens: _builtins.str = ...,
+        data_length: _builtins.int = ...,
+        release: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -807,22 +815,26 @@ class LoaderRecord(_message.Message):
     LOCAL_STEP_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
+    RESTORED_PLACES_FIELD_NUMBER: _builtins.int
     local_step: _builtins.int
     """The local step after which it was taken."""
     starts: _builtins.bytes
     """How each loader began its epoch. A report leaves this out if its stream has already sent it."""
     places: _builtins.bytes
     """The place in each loader."""
+    restored_places: _builtins.bytes
+    """Only from the leader, after a restore that skips data: the places at the restored snapshot."""
     def __init__(
         self,
         *,
         local_step: _builtins.int = ...,
         starts: _builtins.bytes = ...,
         places: _builtins.bytes = ...,
+        restored_places: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_step", b"local_step", "places", b"places", "starts", b"starts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["local_step", b"local_step", "places", b"places", "restored_places", b"restored_places", "starts", b"starts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2386,10 +2398,15 @@ class LeaseDataRequest(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    DATA_LENGTH_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     request_id: _builtins.str
     """Chosen once per lease; a repeated request gets the same lease again."""
+    data_length: _builtins.int
+    """Samples per epoch of the script's data; 0 for endless data. A run without the setting
+    data_length takes it from its first request.
+    """
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its incarnation."""
@@ -2405,10 +2422,11 @@ class LeaseDataRequest(_message.Message):
         incarnation: _types_pb2.Incarnation | None = ...,
         request_id: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
+        data_length: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2427,6 +2445,7 @@ class LeaseDataResponse(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
+    DATA_LENGTH_FIELD_NUMBER: _builtins.int
     lease_id: _builtins.int
     """Names the lease; goes up within an incarnation."""
     epoch: _builtins.int
@@ -2435,6 +2454,8 @@ class LeaseDataResponse(_message.Message):
     """First position of the range."""
     stop: _builtins.int
     """Position after the range; equal to start where there is nothing to lease now."""
+    data_length: _builtins.int
+    """The run's samples per epoch; absent before release 0.6.0, where the settings give them."""
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
@@ -2447,12 +2468,15 @@ class LeaseDataResponse(_message.Message):
         start: _builtins.int = ...,
         stop: _builtins.int = ...,
         clock: _types_pb2.Clock | None = ...,
+        data_length: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "epoch", b"epoch", "lease_id", b"lease_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length", "epoch", b"epoch", "lease_id", b"lease_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__data_length: _TypeAlias = _typing.Literal["data_length"]  # noqa: Y015
+    _WhichOneofArgType__data_length: _TypeAlias = _typing.Literal["_data_length", b"_data_length"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__data_length) -> _WhichOneofReturnType__data_length | None: ...
 
 Global___LeaseDataResponse: _TypeAlias = LeaseDataResponse  # noqa: Y015
 

@@ -16,7 +16,8 @@ def command(learner: str, reason: str, **fleet: object) -> None:
 
     LEARNER is an id from `diloco status`. The other learners continue without waiting for it. The
     learner exits with code 80, and `diloco run` does not restart it. It rejoins only when its
-    process is started again, for example by `diloco run --resume`.
+    process is started again, for example by `diloco run --resume`. With fixed data shards, a new
+    id may take over its shard until then.
     """
     with open_operator(fleet) as client:
         is_asked = client.drain(learner, reason)

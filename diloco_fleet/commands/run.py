@@ -145,7 +145,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     cls=GroupedOption,
     group=Group.SAVING,
     metavar="discarded|SAMPLES",
-    help="with --snapshot and data leases, skip the data of the discarded rounds, or this many "
+    help="with --snapshot, skip the data of the discarded rounds, or with data leases this many "
     "samples",
 )
 @click.option(

@@ -43,7 +43,7 @@ def resume_from(
         choice: ``latest``, a name or a global step.
         show: shows one message.
         snapshots: folder or URL of the snapshots; by default that of the run directory.
-        skip_data: with data leases, a number of samples to skip, or ``discarded``.
+        skip_data: ``discarded``, or with data leases a number of samples to skip.
 
     Raises:
         DilocoError: SNAPSHOT_NOT_FOUND or an error of the store. Nothing has changed then.

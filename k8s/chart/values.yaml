@@ -89,7 +89,7 @@ snapshots:
   # With `restore`: the `location` of another run, which is only read. A new install then begins as a
   # branch of that run.
   branchFrom: ""
-  # With `restore` and leased data: `discarded` skips the data of the discarded rounds, and a number
+  # With `restore`: `discarded` skips the data of the discarded rounds. With leased data, a number
   # skips so many samples.
   skipData: ""
 

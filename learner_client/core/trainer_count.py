@@ -31,6 +31,7 @@ class Count:
         has_own_schedule: whether the schedule begins at that step.
         late_steps: where the fleet's schedule stood when this count began.
         plateaus: the state of each scheduler that follows a metric. Release 0.5.0 lacks it.
+        restored: the record at a restored snapshot, if the data since then is skipped.
     """
 
     step: int = 0
@@ -49,6 +50,7 @@ class Count:
     has_own_schedule: bool = False
     late_steps: float = 0
     plateaus: Sequence[Mapping[str, Any]] = ()
+    restored: Mapping[str, Any] | None = None
 
     @classmethod
     def read(cls, record: Mapping[str, Any]) -> Count | None:
@@ -74,6 +76,19 @@ class Count:
             batch=steps * self.step_batches,
             is_complete=0 < self.limit <= self.step + num_steps,
         )
+
+    def after_skip(self, *, follows_data: bool) -> Count:
+        """Returns the count with which a trainer goes on, if a restore has skipped data.
+
+        It takes the discarded steps again, on later data. With ``follows_data`` they still count,
+        because a trainer that is to read its data so many times would otherwise repeat some.
+        """
+        before = Count.read(self.restored or {})
+        if before is None or before.stage != self.stage or before.step >= self.step:
+            return self
+        if follows_data:
+            return replace(self, plateaus=before.plateaus)
+        return replace(before, is_shifted=True, local_step=self.local_step)
 
     def is_past(self, other: Count) -> bool:
         """Whether this is a later stage of the same script in the same run."""

@@ -2,7 +2,7 @@
 
 ``learner.data`` hands out samples as ``(epoch, index)`` pairs::
 
-    for epoch, index in learner.data.indices(shuffle_seed=0):
+    for epoch, index in learner.data.indices(length=len(dataset), shuffle_seed=0):
         loss = train_on(dataset[index])
         learner.step(num_tokens=...)
 
@@ -27,6 +27,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.counts import MAX_COUNT
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases import Lease, LeaseProgress, SavedLeases
 from learner_client.data.order import SampleOrder
@@ -80,6 +81,17 @@ class _Held:
     is_lost: bool = False
 
 
+def check_length(length: int, leased: int) -> None:
+    """Raises ``CONFIG_CONFLICT`` unless a script's data has the length that the run leases."""
+    if length != leased:
+        theirs = f"{leased} samples" if leased else "endless data"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the run leases {theirs}, the data has {length}; give every learner the same data "
+            f"set, or serve a new run with data_length = {length}",
+        )
+
+
 class LeasedData:
     """Hands out the samples of a learner's data leases. Get it from ``learner.data``.
 
@@ -116,9 +128,9 @@ class LeasedData:
         self.num_steps = 0
         self.ignores_epochs = False
         self._length = 0
-        self._most_samples = 0
+        self._settings = RunSettings()
         self._is_leased = False
-        self._asked = 1
+        self._asked = 0
         self._held: deque[_Held] = deque()
         self._num_ahead = 0
         self._prefetch: Prefetch | None = None
@@ -134,25 +146,28 @@ class LeasedData:
 
     # -- called by the training loop -------------------------------------------------------------
 
-    def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:
+    def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:
         """Yields (epoch, index) until the run ends.
 
         Args:
+            length: the samples of the whole data set. A run without ``data_length`` records the
+                first one that a script declares. 0 accepts the run's, or else endless data.
             shuffle_seed: shuffles each epoch in an order that depends only on this seed and the
                 epoch. Use the same seed on all learners. None keeps the original order.
 
         Raises:
-            UsageError: CONFIG_CONFLICT if the run does not lease its data, or if endless data is to
-                be shuffled.
+            UsageError: CONFIG_CONFLICT if the run does not lease its data, if its data has another
+                length, or if endless data is to be shuffled.
             DilocoError: the error that ended this learner's training.
         """
-        while (batch := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
+        while (batch := self.batch(1, length=length, shuffle_seed=shuffle_seed)) is not None:
             yield batch[0]
 
     def batch(
         self,
         num_samples: int,
         *,
+        length: int = 0,
         shuffle_seed: int | None = None,
         give_up: Callable[[], bool] | None = None,
     ) -> list[Index] | None:
@@ -162,16 +177,17 @@ class LeasedData:
 
         Args:
             num_samples: the batch size.
+            length: as for ``indices``.
             shuffle_seed: as for ``indices``.
             give_up: polled while waiting. If it returns True, this call returns None.
 
         Raises:
             UsageError, DilocoError: as ``indices``.
         """
-        self._check(shuffle_seed)
+        self._check()
         try:
             while not self._is_over():
-                taken = self.take(num_samples, shuffle_seed=shuffle_seed)
+                taken = self.take(num_samples, length=length, shuffle_seed=shuffle_seed)
                 if taken is not None:
                     return taken
                 if give_up is not None and give_up():
@@ -186,16 +202,19 @@ class LeasedData:
             with self._lock:
                 self._wait_s, self._waits_since = self._waited_s(), None
 
-    def take(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
+    def take(
+        self, num_samples: int, *, length: int = 0, shuffle_seed: int | None = None
+    ) -> list[Index] | None:
         """Like ``batch``, but returns None instead of waiting for more samples.
 
         Raises:
             UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if the batch is so large
                 that one sync interval would need too many leases.
         """
-        self._check(shuffle_seed)
-        self._check_size(num_samples)
+        self._check()
         with self._lock:
+            self._declare(length, shuffle_seed)
+            self._check_size(num_samples)
             self._follow_loader(calling_iterator())
             self._asked = max(self._asked, num_samples)
             if not self._has(num_samples):
@@ -232,7 +251,7 @@ class LeasedData:
         since = self._waits_since
         return self._wait_s + (0.0 if since is None else time.monotonic() - since)
 
-    def _check(self, shuffle_seed: int | None) -> None:
+    def _check(self) -> None:
         failure = self._failure()
         if failure is not None:
             raise failure
@@ -242,19 +261,34 @@ class LeasedData:
                 "this run does not lease its data: train on the data shard learner.shard, or "
                 "start the synchronizer with data_mode = leases",
             )
+
+    def _declare(self, length: int, shuffle_seed: int | None) -> None:
+        """Takes the script's length until the run has stated one, and from then on checks it."""
+        if not 0 <= length <= MAX_COUNT:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
+            )
+        if not (self._length or self._num_leases or self._held):
+            self._length = length
+        if length:
+            check_length(length, self._length)
         if shuffle_seed is not None and not self._length:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "endless data cannot be shuffled: start the synchronizer of a new run with "
-                "data_length = samples of one pass, or leave out shuffle_seed",
+                "endless data cannot be shuffled: pass the length of the data set in a new run, "
+                "or leave out shuffle_seed",
             )
 
     def _check_size(self, num_samples: int) -> None:
-        if not 1 <= num_samples <= self._most_samples:
+        # A sample is merged about H steps after training, so at most 2H steps are unmerged.
+        lease_length = self._settings.data_lease_length
+        open_samples = _USUAL_LEASES * min(lease_length, self._length or lease_length)
+        most_samples = open_samples // (2 * self._settings.sync_interval)
+        if not 1 <= num_samples <= most_samples:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
                 f"cannot take {num_samples} leased samples at once; the range is 1 to "
-                f"{self._most_samples}, to bound unmerged work: raise data_lease_length",
+                f"{most_samples}, to bound unmerged work: raise data_lease_length",
             )
 
     def _has(self, num_samples: int) -> bool:
@@ -372,17 +406,21 @@ class LeasedData:
     def begin(self, settings: RunSettings) -> None:
         """Applies the run's settings."""
         with self._lock:
+            self._settings = settings
             self._is_leased = settings.data_mode == "leases"
-            self._length = settings.data_length
-            # A sample is merged about H steps after training, so at most 2H steps are unmerged.
-            length = settings.data_lease_length
-            open_samples = _USUAL_LEASES * min(length, settings.data_length or length)
-            self._most_samples = open_samples // (2 * settings.sync_interval)
+            self._length = settings.data_length or self._length
+
+    @property
+    def length(self) -> int:
+        """The samples per epoch, as the run or else the script states them; 0 if neither does."""
+        return self._length
 
     @property
     def wants(self) -> bool:
         """Whether to fetch another lease: a second one, one for two batches, or the reserve."""
         with self._lock:
+            if not (self._length or self._asked or self._held):
+                return False  # The first lease fixes the length, which the script may yet declare.
             unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
             is_enough = len(list(islice(unused, _ENOUGH))) == _ENOUGH
             is_enough = is_enough and self._has(_ENOUGH * self._asked)
@@ -421,8 +459,8 @@ class LeasedData:
             parts = [replace(x.lease, start=x.trained_to, stop=x.handed_to) for x in given]
         return parts if parts and self.has_failed() else []
 
-    def offer(self, lease: Lease) -> None:
-        """Adds a lease from the synchronizer.
+    def offer(self, lease: Lease, length: int | None = None) -> None:
+        """Adds a lease from the synchronizer, with the run's ``length`` if it has stated that.
 
         Raises:
             DilocoError: MALFORMED if the lease is invalid.
@@ -431,6 +469,7 @@ class LeasedData:
             newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
             if not newest < lease.lease_id or not lease.start < lease.stop:
                 raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
+            self._length = self._settings.data_length if length is None else length
             if self._length and lease.stop > self._length:
                 raise DilocoError(
                     Reason.MALFORMED, f"leased {lease} of data with {self._length} samples"

@@ -383,6 +383,12 @@ class DataPosition:
         self._has_stepped = True
 
     def _warning_of(self, reader: Reader[Any]) -> str:
+        if reader.match is None and self._may_miss_skip(reader):
+            return (
+                "the run was restored with --skip-data, but the script positions "
+                f"{reader.epochs.kind} by itself, and may train on the skipped data; move it past "
+                f"the data of {self.joined.local_step} inner steps"
+            )
         if reader.match is None:
             return self._warning_of_beginning(reader) if reader.num_given else ""
         if reader.has_skipped_too:
@@ -397,6 +403,13 @@ class DataPosition:
                 "twice; draw them from a generator that is seeded for each epoch"
             ) + reader.advice(", or seed it with learner.seed() and pass start=0")
         return ""
+
+    def _may_miss_skip(self, reader: Reader[Any]) -> bool:
+        """Whether a reader that the script positions is not known to be past skipped data."""
+        if not (self._found.is_skipped_to and reader.num_given) or self._may_resume(reader):
+            return False
+        feeding = (x for x in self._found.marks if x.fewest_per_step is not None)
+        return reader.num_skipped < min((x.place.num_batches for x in feeding), default=0)
 
     def _warning_of_beginning(self, reader: Reader[Any]) -> str:
         """Returns the warning for a reader that the record has not positioned, if it needs one."""

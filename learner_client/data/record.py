@@ -6,9 +6,11 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from learner_client.core.reports import LoaderNotes
+
+_RESTORED: Final = "restored"
 
 Prints = list[list[int]]
 """For each value of some samples, its checksum followed by its shape."""
@@ -146,6 +148,7 @@ class Record(NamedTuple):
         trainer: JSON values that a trainer's callback keeps with the position.
         run_uid: the run in which the step was taken; empty for release 0.4.0.
         shard: the data shard; None for that release.
+        is_skipped_to: whether a restore has kept this position, to skip the data before it.
     """
 
     marks: list[LoaderPosition]
@@ -153,6 +156,7 @@ class Record(NamedTuple):
     trainer: dict[str, Any]
     run_uid: str = ""
     shard: int | None = None
+    is_skipped_to: bool = False
 
     @classmethod
     def read(cls, note: Note, local_step: int = 0) -> Self:
@@ -172,7 +176,10 @@ class Record(NamedTuple):
                 SourceCount(name, 0, num_shares, offset, per_step).after(local_step)
                 for name, per_step, num_shares, offset in starts["tallies"]
             ] or None
-        return cls(marks, sources, places["trainer"], starts["run_uid"], starts["shard"])
+        trainer = places["trainer"]
+        if trainer and places.get(_RESTORED):
+            trainer |= {_RESTORED: places[_RESTORED]}
+        return cls(marks, sources, trainer, starts["run_uid"], starts["shard"], _RESTORED in places)
 
 
 class NoteWriter:
@@ -210,6 +217,14 @@ def notes_of(local_step: int, notes: Sequence[Note]) -> LoaderNotes | None:
     """Joins the notes of all ranks for a report. Returns None if all are empty."""
     starts, places = zip(*notes, strict=True)
     return LoaderNotes(local_step, starts, places) if any(x != Note() for x in notes) else None
+
+
+def with_restored(places: str, at_snapshot: str) -> str:
+    """Marks a rank's places as those after skipped data, and adds the trainer's count before it."""
+    if not places.startswith("{"):  # Release 0.4.0 has only marks, and a lost record has no JSON.
+        return places
+    before = json.loads(at_snapshot) if at_snapshot.startswith("{") else {}
+    return json.dumps(json.loads(places) | {_RESTORED: before.get("trainer")})
 
 
 def _marks_from(

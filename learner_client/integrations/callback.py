@@ -446,6 +446,10 @@ class LearnerCallback:
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if it cannot, and a restore has discarded those steps.
         """
+        if self._recorded is not None:
+            # Without a feed or a loader, the script chooses the data by the trainer's epoch.
+            follows_data = counts_epochs or not can_go_back or (feed is None and loader is None)
+            self._recorded = self._recorded.after_skip(follows_data=follows_data)
         learner, run, recorded = self.learner, self.learner.settings, self._recorded
         own = replace(
             own,

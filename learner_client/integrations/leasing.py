@@ -69,10 +69,11 @@ class LeasedEpochs:
 
     def __iter__(self) -> Iterator[list[int]]:
         self._num_untrained = 0
+        data = self._learner.data
         for _ in range(self._num_batches):
             # The Trainer saves and stops only after a step. Once the leases have ended, the last
             # batch therefore fills that step.
-            if batch := self._learner.data.batch(self.batch_size, shuffle_seed=self._seed):
+            if batch := data.batch(self.batch_size, length=self._length, shuffle_seed=self._seed):
                 self._indices = [index for _, index in batch]
                 self._num_untrained += 1
             yield self._indices

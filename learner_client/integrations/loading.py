@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner
+from learner_client.data.leased_data import check_length
 from learner_client.data.order import SampleOrder
 from learner_client.data.prefetching import check_support
 from learner_client.data.sources import SourceCounts, SourceMeter
@@ -48,7 +49,7 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     Args:
         learner: the learner or island. It must have joined before the first batch.
-        length: number of samples in the whole data set.
+        length: number of samples in the whole data set. A run with leases records it.
         batch_size: samples per batch on this rank.
         batches_per_step: batches per inner step. It counts for steps that cannot be observed, as
             when another thread reads the sampler. Leases ignore it.
@@ -56,7 +57,7 @@ class FleetBatchSampler(Sampler[list[int]]):
 
     Raises:
         UsageError: ``CONFIG_INVALID`` for a size below 1. At the first batch, ``CONFIG_CONFLICT``
-            if ``length`` differs from the run's ``data_length`` or leaves a shard empty.
+            if ``length`` differs from that of the run's leases, or leaves a shard empty.
     """
 
     follows_local_step = True
@@ -107,7 +108,8 @@ class FleetBatchSampler(Sampler[list[int]]):
     def _leased(self) -> Iterator[list[int]]:
         check_data_length(self._learner, self._length)
         check_support(self._learner._script.warn)
-        while batch := self._learner.data.batch(self._batch_size, shuffle_seed=self._seed):
+        data = self._learner.data
+        while batch := data.batch(self._batch_size, length=self._length, shuffle_seed=self._seed):
             yield [index for _, index in batch]
 
     def _sharded(self) -> Iterator[list[int]]:
@@ -234,13 +236,8 @@ class ShardedStream(IterableDataset[Any]):
 
 
 def check_data_length(learner: Learner | Island, length: int) -> None:
-    """Raises ``CONFIG_CONFLICT`` unless the run leases epochs of this many samples."""
-    if (leased := learner.settings.data_length) != length:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"the run leases {leased} samples, the data has {length}; serve a new run "
-            f"with data_length = {length}",
-        )
+    """Raises ``CONFIG_CONFLICT`` if the run is known to lease epochs of another length."""
+    check_length(length, learner.settings.data_length or length)
 
 
 def _contents_of(source: datasets.IterableDataset) -> int:

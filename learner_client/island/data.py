@@ -39,7 +39,9 @@ class IslandData:
         self._failures = ranks.new_star()
         self._has_failed = False
 
-    def batch(self, num_samples: int, *, shuffle_seed: int | None = None) -> list[Index] | None:
+    def batch(
+        self, num_samples: int, *, length: int = 0, shuffle_seed: int | None = None
+    ) -> list[Index] | None:
         """Returns this rank's next ``num_samples`` samples, or None on all ranks after the run.
 
         Ranks may ask for different numbers. See ``LeasedData.batch`` for arguments and errors.
@@ -48,7 +50,9 @@ class IslandData:
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
-        samples = self._ranks.on_root(lambda: self._take(sum(sizes), shuffle_seed), may_wait=True)
+        samples = self._ranks.on_root(
+            lambda: self._take(sum(sizes), length, shuffle_seed), may_wait=True
+        )
         if samples is None:
             self._on_end()
             return None
@@ -56,9 +60,9 @@ class IslandData:
         start = sum(sizes[:own])
         return [(epoch, index) for epoch, index in samples[start : start + num_samples]]
 
-    def indices(self, *, shuffle_seed: int | None = None) -> Iterator[Index]:
+    def indices(self, *, length: int = 0, shuffle_seed: int | None = None) -> Iterator[Index]:
         """Yields (epoch, index) until the run ends. Each sample costs one collective call."""
-        while (samples := self.batch(1, shuffle_seed=shuffle_seed)) is not None:
+        while (samples := self.batch(1, length=length, shuffle_seed=shuffle_seed)) is not None:
             yield from samples
 
     def note_failure(self) -> None:
@@ -67,8 +71,8 @@ class IslandData:
         with contextlib.suppress(OSError):
             self._failures.send(True)
 
-    def _take(self, num_samples: int, shuffle_seed: int | None) -> list[Index] | None:
+    def _take(self, num_samples: int, length: int, shuffle_seed: int | None) -> list[Index] | None:
         leased = self._leased()
         leased.ignores_epochs = self.ignores_epochs
         leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
-        return leased.batch(num_samples, shuffle_seed=shuffle_seed)
+        return leased.batch(num_samples, length=length, shuffle_seed=shuffle_seed)

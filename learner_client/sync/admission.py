@@ -176,6 +176,7 @@ class Admission:
                 )
                 for x in claims
             ],
+            data_length=link.exchange.data.length,
             snapshot=snapshot,
             shard=None if before is None else before.shard,
             records_parts=link.exchange.snapshots.records_parts,

@@ -43,12 +43,12 @@ class Leaser:
         while grant.settings.data_mode == "leases":
             self.wanted.clear()
             while data.wants:
-                data.offer(await self._fetch(grant))
+                data.offer(*await self._fetch(grant))
                 self._request = None
             await self.wanted.wait()
 
-    async def _fetch(self, grant: Grant) -> Lease:
-        """Fetches the next lease. A retry after a lost response returns the same lease."""
+    async def _fetch(self, grant: Grant) -> tuple[Lease, int | None]:
+        """Fetches the next lease and the data's length. A retry returns the same lease."""
         runtime, backoff = self._link.runtime, Backoff(most_s=1.0)
         while True:
             try:
@@ -60,12 +60,13 @@ class Leaser:
                 await runtime.sleep(backoff.failed(runtime.rng.random()))
                 continue
             if response.stop > response.start:
-                return Lease(
+                lease = Lease(
                     lease_id=response.lease_id,
                     epoch=response.epoch,
                     start=response.start,
                     stop=response.stop,
                 )
+                return lease, response.data_length if response.HasField("data_length") else None
             self._link.exchange.data.waits("a step report; this learner holds too many leases")
             await runtime.sleep(_FULL_S)
 
@@ -78,4 +79,5 @@ class Leaser:
             incarnation=incarnation_to(grant.incarnation),
             request_id=self._request[1],
             clock=self._link.clock(),
+            data_length=self._link.exchange.data.length,
         )

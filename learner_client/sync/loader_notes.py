@@ -10,6 +10,7 @@ import zstandard
 from decoupled_diloco.protocol import MAX_LOADER_RECORD_BYTES
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client.core.reports import LoaderNotes
+from learner_client.data.record import with_restored
 
 _MAX_UNPACKED_BYTES: Final = 1 << 26
 _TOO_LARGE: Final = ("too large",)
@@ -39,7 +40,11 @@ class NoteSender:
 def notes_from(record: pb.LoaderRecord) -> LoaderNotes | None:
     """Returns the notes in a join's response, or None if it has none that can be read."""
     try:
-        return LoaderNotes(record.local_step, _unpacked(record.starts), _unpacked(record.places))
+        places = _unpacked(record.places)
+        if record.restored_places:
+            of_root, *_ = _unpacked(record.restored_places)
+            places = tuple(with_restored(x, of_root) for x in places)
+        return LoaderNotes(record.local_step, _unpacked(record.starts), places)
     except (zstandard.ZstdError, ValueError, TypeError):
         return None
 

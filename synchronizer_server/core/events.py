@@ -65,6 +65,7 @@ class LearnerJoined(Event):
         claims: the data leases that it held in that incarnation.
         protocol: the protocol version negotiated with it.
         site: the datacenter that it states to be in; empty if it states none.
+        data_length: the samples per epoch that its claims belong to; 0 if it states none.
     """
 
     learner_id: str
@@ -75,6 +76,7 @@ class LearnerJoined(Event):
     site: str = ""
     previous: Incarnation | None = None
     claims: tuple[DataLease, ...] = ()
+    data_length: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,11 +164,16 @@ class LossJudged(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRequested(Event):
-    """A learner requested a data lease. Requests with the same id get the same lease."""
+    """A learner requested a data lease. Requests with the same id get the same lease.
+
+    Attributes:
+        data_length: the samples per epoch that its script declares; 0 for endless data.
+    """
 
     learner_id: str
     incarnation: Incarnation
     request_id: str
+    data_length: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -199,6 +199,16 @@ class CoreState:
         """True if the quorum lets no round pass a learner by."""
         return self.quorum >= len(self.roster.taking_part())
 
+    @property
+    def is_data_length_open(self) -> bool:
+        """True while a script may declare the length of the leased data.
+
+        The leases fix it once one is held or merged. Those of a branch's parent do not.
+        """
+        if self.data is None or self.settings.data_length or self.data.holders():
+            return False
+        return not (self.data.totals.issued and self.account.num_merged)
+
     def round(self, global_step: int) -> Round | None:
         """The round of ``global_step`` if it is in flight."""
         for round_ in self.rounds:
@@ -241,10 +251,11 @@ def new_state(
     )
     if settings.data_mode == "leases":
         record = DataRecord() if restored is None else restored.data
+        length = record.length if record.num_issued else settings.data_length
         state.data = DataLeases(
-            length=settings.data_length,
+            length=length,
             lease_length=settings.data_lease_length,
-            record=record if record.num_issued else replace(record, length=settings.data_length),
+            record=replace(record, length=length),
             leases=restored.leases if restored is not None else (),
         )
         for learner_id, own in state.account.items():

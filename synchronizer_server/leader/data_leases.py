@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import incarnation_from
+from decoupled_diloco.rpc.wire import check_count, incarnation_from
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
@@ -42,7 +46,10 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         )
     effects = engine.handle(
         ev.DataRequested(
-            learner_id=request.learner_id, incarnation=incarnation, request_id=request.request_id
+            learner_id=request.learner_id,
+            incarnation=incarnation,
+            request_id=request.request_id,
+            data_length=check_count(request.data_length, "data_length"),
         )
     )
     (lease,) = (x.lease for x in effects if isinstance(x, fx.GrantData))
@@ -55,4 +62,12 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         start=lease.where.start,
         stop=lease.where.stop,
         clock=engine.clock_message(),
+        data_length=state.data.length,
     )
+
+
+def settings_for_learners(state: CoreState) -> RunSettings:
+    """Returns the run's settings, with the length of the data that a script has declared."""
+    if state.data is None or state.is_data_length_open:
+        return state.settings
+    return dataclasses.replace(state.settings, data_length=state.data.length)

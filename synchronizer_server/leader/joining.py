@@ -15,7 +15,13 @@ from decoupled_diloco.rpc.claims import Claim, claim_from
 from decoupled_diloco.rpc.frozen import FrozenTensor, frozen_from
 from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.rpc.tensor_lists import packed, unpacked
-from decoupled_diloco.rpc.wire import incarnation_from, incarnation_to, malformed, tensors_from
+from decoupled_diloco.rpc.wire import (
+    check_count,
+    incarnation_from,
+    incarnation_to,
+    malformed,
+    tensors_from,
+)
 from decoupled_diloco.security.identity import check_site
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
@@ -29,6 +35,8 @@ from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
+from synchronizer_server.leader.data_leases import settings_for_learners
+from synchronizer_server.leader.data_shards import assign_shard, steps_on
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints, stated_by
 from synchronizer_server.leader.first_layout import RoomCheck, first_layout
@@ -50,6 +58,7 @@ logger = logging.getLogger(__name__)
 
 _MAX_REMEMBERED: Final = 1024
 _MAX_LABELS: Final = 32
+_MAX_RELEASE_CHARACTERS: Final = 32
 
 MAX_LEARNERS: Final = 10_000
 """Limit on a run's learner ids. Each adds about 200 bytes to every later round record."""
@@ -94,6 +103,7 @@ class JoinHandler:
         self._fingerprints = Fingerprints(None)
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
         self.labels: dict[str, dict[str, str]] = {}
+        self.releases: dict[str, str] = {}
 
     async def join(self, request: pb.JoinRequest) -> pb.JoinResponse:
         """Admits a learner. A repeated request gets the same incarnation again.
@@ -110,6 +120,7 @@ class JoinHandler:
         if len(request.labels) > _MAX_LABELS:
             raise malformed(f"{len(request.labels)} labels, at most {_MAX_LABELS}")
         check_fingerprints(stated_by(request))
+        check_count(request.data_length, "data_length")
         if request.site:
             check_site(request.site)
         protocol = self._agree(request)
@@ -127,6 +138,7 @@ class JoinHandler:
                 known = await self._grant(learner_id, request, protocol)
                 self._remember((learner_id, request.request_id), known)
                 self.labels[learner_id] = {k[:64]: v[:256] for k, v in request.labels.items()}
+                self.releases[learner_id] = _release_of(request)
                 warning = self._fingerprints.warning(request)
                 self._engine.deps.warnings.set(Reason.DATA_MISMATCH, learner_id, warning)
                 self._fingerprints.add(request)
@@ -391,6 +403,7 @@ class JoinHandler:
                 site=request.site,
                 previous=previous,
                 claims=claims,
+                data_length=request.data_length,
             )
         )
         return incarnation
@@ -422,10 +435,10 @@ class JoinHandler:
 
     def _inherited_step(self, learner_id: str, shard: int) -> int:
         """Returns the parent's steps on a fixed data shard, or with leases those of the id."""
+        owners = []
         if self._engine.deps.settings.data_mode == "shards":
-            owners = {number: name for name, number in self._inherited_shards.items()}
-            learner_id = owners.get(shard, learner_id)
-        return self._inherited_steps.get(learner_id, 0)
+            owners = [name for name, number in self._inherited_shards.items() if number == shard]
+        return max(self._inherited_steps.get(name, 0) for name in owners or [learner_id])
 
     def _check_division(self) -> None:
         """Warns at a branch's first join if it divides the data otherwise than its parent."""
@@ -444,14 +457,7 @@ class JoinHandler:
 
     def _shard(self, learner_id: str, claimed: int | None) -> int:
         state = self._engine.core.state
-        shard = self._engine.core.shard_for(learner_id, claimed)
-        if shard is None:
-            raise DilocoError(
-                Reason.NO_SHARD_LEFT,
-                f"{learner_id} cannot join: all {state.settings.num_learners} data shards belong "
-                "to other learner ids; join under one of those, or begin a new run with more "
-                "num_learners, or with data_mode = leases, which admits any number of learners",
-            )
+        shard = assign_shard(self._engine.core, learner_id, claimed)
         if state.roster.find(learner_id) is None and len(state.roster) >= MAX_LEARNERS:
             raise DilocoError(
                 Reason.NO_SHARD_LEFT,
@@ -469,13 +475,14 @@ class JoinHandler:
         assert learner is not None, "joined"
         assert engine.layout is not None, "checked"
         record = engine.positions.record_of(learner.shard)
-        local_step = learner.local_step or self._inherited_step(learner_id, learner.shard)
+        local_step = steps_on(learner.shard, state.roster)
+        local_step = local_step or self._inherited_step(learner_id, learner.shard)
         if record is not None and state.settings.data_mode == "shards":
             local_step = max(local_step, record.local_step)  # Steps after the last round count.
         return pb.JoinResponse(
             claim=engine.claim(),
             incarnation=incarnation_to(incarnation),
-            settings=settings_to_proto(state.settings),
+            settings=settings_to_proto(settings_for_learners(state)),
             layout_fingerprint=engine.layout.fingerprint,
             seed=state.seeder == (learner_id, incarnation),
             shard=learner.shard,
@@ -516,6 +523,15 @@ class JoinHandler:
             if known == proposed:
                 return proposed
             self._engine.handle(ev.IncarnationTaken(learner_id=learner_id, number=known.number))
+
+
+def _release_of(request: pb.JoinRequest) -> str:
+    """Returns a learner's release. One before 0.6.0 shows it only by the fields that it knows."""
+    if request.release:
+        return one_line(request.release)[:_MAX_RELEASE_CHARACTERS]
+    if request.follows_tokens:
+        return "0.5.0"
+    return "0.2.0-0.4.0" if request.newest_protocol_version else "0.1.0"
 
 
 def _read_tensors(request: pb.JoinRequest) -> tuple[list[TensorSpec], list[FrozenTensor]]:

@@ -114,7 +114,7 @@ def with_own_data(
     parent = parent_of(description)
     if parent is None or SnapshotName.parse(parent.snapshot).global_step != record.global_step:
         return record
-    if settings.data_mode == "leases" and settings.data_length == record.data.length:
+    if settings.data_mode == "leases" and settings.data_length in (0, record.data.length):
         return record
     return dataclasses.replace(record, data=DataRecord(went_back=record.data.went_back), leases=())
 

@@ -7,9 +7,11 @@ import dataclasses
 import logging
 import re
 import shutil
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
@@ -26,6 +28,7 @@ from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists
 from synchronizer_server.store.manifest import Manifest
 from synchronizer_server.store.paths import SNAPSHOTS, StorePaths
+from synchronizer_server.store.positions import Positions, ShardPosition
 from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
 from synchronizer_server.store.snapshots import DiskSnapshots
 from synchronizer_server.store.stored_settings import newest_record
@@ -46,6 +49,8 @@ class RestoreResult:
         num_given_up: number of newer rounds that were discarded; None if they are damaged.
         num_skipped: samples that will not be trained on, including those on lease at the cut.
         num_ahead: those of them that had not been leased at the cut; None if no data is skipped.
+        skipped_steps: by fixed data shard, the inner steps whose data is skipped; None if none is.
+        unrecorded: those of these shards whose position is only a local step.
         parent: the run from which it was copied, if this restore began a branch.
     """
 
@@ -54,6 +59,8 @@ class RestoreResult:
     num_given_up: int | None
     num_skipped: int = 0
     num_ahead: int | None = None
+    skipped_steps: Mapping[int, int] | None = None
+    unrecorded: tuple[int, ...] = ()
     parent: Parent | None = None
 
     def describe(self) -> str:
@@ -77,12 +84,33 @@ class RestoreResult:
                 f"restored snapshot {self.manifest.name} as term {self.term}: the earlier "
                 "snapshots are never pruned, because the original run may still need them"
             )
+        if self.skipped_steps is not None:
+            return f"{summary}. {_describe_shards(self.skipped_steps, self.unrecorded)}"
         if self.num_ahead is None:
             return summary
         return (
             f"{summary}. The next {self.num_ahead} samples are skipped, and so are "
             f"{self.num_skipped - self.num_ahead} that were not merged at the snapshot"
         )
+
+
+def _describe_shards(skipped_steps: Mapping[int, int], unrecorded: Sequence[int]) -> str:
+    fewest, most = min(skipped_steps.values(), default=0), max(skipped_steps.values(), default=0)
+    steps = str(most) if fewest == most else f"{fewest} to {most}"
+    text = f"Each data shard skips the data of its {steps} discarded inner steps"
+    if not unrecorded:
+        return text
+    return (
+        f"{text}. No loader's position is recorded for {len(unrecorded)} of them, so these skip "
+        "only if the script finds its data by local_step or seed(), as the shipped trainer does"
+    )
+
+
+class _Newest(NamedTuple):
+    """The end of the rounds that a restore discards, as far as a store has it."""
+
+    record: RoundRecord | None
+    shards: Mapping[int, ShardPosition]
 
 
 def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
@@ -125,15 +153,15 @@ def restore_snapshot(
         store: a store of the run that no synchronizer is using.
         choice: see ``choose``.
         term: lower bound for the new term.
-        skip_data: with data leases, how much data after the snapshot is not trained on: a number
-            of samples, or ``discarded`` for all that the discarded rounds had leased.
+        skip_data: how much data after the snapshot is not trained on: ``discarded`` for that of
+            the discarded rounds, or with data leases a number of samples.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the data cannot be skipped as asked.
         DilocoError: an error of ``choose`` or of the store. Nothing has changed in that case.
     """
     manifest, term = _plan(store.snapshots(), choice, max(term - 1, store.highest_term()))
-    return _restore(store, manifest, term, skip_data)
+    return _restore(store, manifest, term, skip_data, _newest_in(store, manifest))
 
 
 def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tuple[Manifest, int]:
@@ -154,31 +182,50 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
     return manifest, 1 + max(highest_term, own[-1].name.term)
 
 
-def _restore(
-    store: RoundStore, manifest: Manifest, term: int, skip_data: str | None
-) -> RestoreResult:
+def _newest_in(store: RoundStore, manifest: Manifest) -> _Newest:
+    record, positions = None, None
     try:
-        loaded = store.load()
+        record, _ = store.load() or (None, None)
+        positions = store.read_positions()
     except DilocoError as error:
         logger.warning("the rounds after snapshot %s are damaged: %s", manifest.name, error)
-        loaded = None
+    if record is None or positions is None:
+        return _Newest(record, {})
+    went_back = record.data.went_back
+    is_void = went_back is not None and positions.term < went_back.term
+    return _Newest(record, {} if is_void else positions.shards)
+
+
+def _restore(
+    store: RoundStore, manifest: Manifest, term: int, skip_data: str | None, newest: _Newest
+) -> RestoreResult:
     positions = store.read_positions(manifest.name)
-    record, _ = store.restore_snapshot(manifest.name)
-    newest = None if loaded is None else loaded[0]
-    num_ahead = None if skip_data is None else _num_to_skip(skip_data, record, newest)
-    first = _data_of(record, manifest, term, num_ahead)
+    shards = {} if positions is None else positions.shards
+    cut, _ = store.restore_snapshot(manifest.name)
+    last = newest.record
+    num_ahead = None if skip_data is None else _num_to_skip(skip_data, cut, last)
+    first = _data_of(cut, manifest, term, num_ahead)
+    result = RestoreResult(
+        manifest=manifest,
+        term=term,
+        num_given_up=None if last is None else max(last.global_step - cut.global_step, 0),
+        num_skipped=first.data.num_merged - cut.data.num_merged,
+        num_ahead=num_ahead,
+    )
+    if last is not None:
+        first = _with_successions(first, last)
+    if last is not None and skip_data is not None and num_ahead is None:
+        before = _steps_by_shard(cut, shards)
+        first, shards = _at_newest_data(first, last), _skipped(shards, newest.shards)
+        steps = {k: x - before.get(k, 0) for k, x in _steps_by_shard(first, shards).items()}
+        unrecorded = tuple(k for k, x in steps.items() if x and k not in shards)
+        result = dataclasses.replace(result, skipped_steps=steps, unrecorded=unrecorded)
     store.begin_term(
         term, dataclasses.replace(first, term=term, fragment=None, contributions=(), dropped=())
     )
-    if positions is not None:
-        store.keep_positions(dataclasses.replace(positions, term=term))
-    return RestoreResult(
-        manifest=manifest,
-        term=term,
-        num_given_up=None if newest is None else max(newest.global_step - record.global_step, 0),
-        num_skipped=first.data.num_merged - record.data.num_merged,
-        num_ahead=num_ahead,
-    )
+    if shards:
+        store.keep_positions(Positions(term, shards))
+    return result
 
 
 def restore_store(
@@ -223,11 +270,9 @@ def restore_stores(
             for run_uid in filter(None, map(uid_at, paths)):
                 check_own(url / str(manifest.name), run_uid)
             stack.enter_context(_downloaded(RemoteSnapshots(url), manifest.name, staging))
-        result = _restore(stores[0], manifest, term, skip_data)
         # A store that lags has discarded less, but must continue at the same sample.
-        same = None if result.num_ahead is None else str(result.num_ahead)
-        for store in stores[1:]:
-            _restore(store, manifest, term, same)
+        newest = _newest_in(stores[0], manifest)
+        result, *_ = [_restore(store, manifest, term, skip_data, newest) for store in stores]
     _snapshots_at(location).mark_unused(manifest.name)
     return result
 
@@ -281,28 +326,81 @@ def _downloaded(remote: RemoteSnapshots, name: SnapshotName, staging: Path) -> I
         shutil.rmtree(staging, ignore_errors=True)
 
 
-def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int:
-    """Returns how many of the samples that had not been leased at the cut are skipped."""
+def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int | None:
+    """Returns how many samples beyond those leased at the cut are skipped; None with shards."""
     if not re.fullmatch(rf"{DISCARDED}|[0-9]{{1,15}}", skip_data := skip_data.strip().lower()):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}",
         )
-    if not cut.data.num_issued:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "--skip-data needs data_mode = leases, and this run has leased no data; restore "
-            "without it",
-        )
+    is_leased = cut.data.num_issued > 0
     if skip_data != DISCARDED:
-        return int(skip_data)
-    if newest is None:
+        if is_leased:
+            return int(skip_data)
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            "this store does not hold the discarded rounds, so their data is not known; give "
-            "--skip-data a number of samples",
+            "a number for --skip-data needs data_mode = leases, and this run has leased no data; "
+            f"give {DISCARDED}",
         )
-    return max(newest.data.num_issued - cut.data.num_issued, 0)
+    if newest is None:
+        remedy = "give --skip-data a number of samples"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "this store does not hold the discarded rounds, so their data is not known; "
+            + (remedy if is_leased else "restore in one that does, or without --skip-data"),
+        )
+    if newest.data.num_issued and not is_leased:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "the snapshot precedes the run's first data lease; restore it without --skip-data",
+        )
+    return max(newest.data.num_issued - cut.data.num_issued, 0) if is_leased else None
+
+
+def _with_successions(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
+    """Keeps the learners drained whose shards have passed to other ids, which can then rejoin."""
+    num_ids = Counter(newest.shards.values())
+    replaced = {
+        x.learner_id: x
+        for x in newest.drains
+        if x.has_left and x.learner_id in cut.shards and num_ids[cut.shards[x.learner_id]] > 1
+    }
+    drains = {x.learner_id: x for x in cut.drains} | replaced
+    return dataclasses.replace(cut, drains=tuple(drains.values()))
+
+
+def _at_newest_data(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
+    """Returns a record whose learners have their newest local steps, also those that came later."""
+    later = {x.learner_id: x for x in newest.drains if x.learner_id not in cut.shards}
+    return dataclasses.replace(
+        cut,
+        incarnations={**newest.incarnations, **cut.incarnations},
+        shards={**newest.shards, **cut.shards},
+        local_steps={
+            name: max(x.local_steps.get(name, 0) for x in (cut, newest))
+            for name in (*cut.local_steps, *newest.local_steps)
+        },
+        drains=(*cut.drains, *later.values()),
+    )
+
+
+def _skipped(
+    at_cut: Mapping[int, ShardPosition], newest: Mapping[int, ShardPosition]
+) -> dict[int, ShardPosition]:
+    """Returns the newest positions, each with the cut's places, to which a trainer counts back."""
+    shards = {}
+    for shard, position in {**at_cut, **newest}.items():
+        before = at_cut.get(shard, position)
+        further = max(position, before, key=lambda x: x.local_step)
+        shards[shard] = further._replace(restored_places=before.restored_places or before.places)
+    return shards
+
+
+def _steps_by_shard(record: RoundRecord, shards: Mapping[int, ShardPosition]) -> dict[int, int]:
+    steps = {shard: position.local_step for shard, position in shards.items()}
+    for name, shard in record.shards.items():
+        steps[shard] = max(steps.get(shard, 0), record.local_steps.get(name, 0))
+    return steps
 
 
 def _data_of(

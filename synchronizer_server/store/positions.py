@@ -12,11 +12,17 @@ from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
 
 
 class ShardPosition(NamedTuple):
-    """The fields of a ``LoaderRecord``. Only learners read ``starts`` and ``places``."""
+    """The fields of a ``LoaderRecord``. Only learners read its bytes."""
 
     local_step: int
     starts: bytes
     places: bytes
+    restored_places: bytes = b""
+
+    def to_row(self) -> list[int | str]:
+        """Returns JSON values. Releases before 0.6.0 read only those without `restored_places`."""
+        parts = self[1:] if self.restored_places else (self.starts, self.places)
+        return [self.local_step, *(base64.b64encode(x).decode() for x in parts)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +39,7 @@ class Positions:
 
     def encode(self) -> bytes:
         """Returns the bytes of the file."""
-        rows = [
-            [shard, local_step, *(base64.b64encode(x).decode() for x in parts)]
-            for shard, (local_step, *parts) in sorted(self.shards.items())
-        ]
+        rows = [[shard, *position.to_row()] for shard, position in sorted(self.shards.items())]
         return seal({"format": STORE_FORMAT, "term": self.term, "shards": rows})
 
     @classmethod

@@ -62,6 +62,10 @@ class Recipe:
     def integration(self):
         return huggingface if self.library == "hf" else lightning
 
+    @property
+    def counts_steps(self):
+        return self.data in ("stream", "by-steps")
+
     def rows(self, first=0):
         rows = datasets.Dataset.from_dict(
             {"input_ids": [[self.first + first + i] for i in range(18)]}
@@ -92,7 +96,7 @@ def hugging_face_script(recipe, folder, callbacks, see, model):
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
         dataloader_num_workers=recipe.workers,
-        max_steps=15 if recipe.data == "stream" else -1,
+        max_steps=15 if recipe.counts_steps else -1,
         warmup_steps=2,
         save_steps=4,
         use_cpu=True,
@@ -151,7 +155,7 @@ def lightning_script(recipe, folder, callbacks, see, model):
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-        **{"max_steps": 15} if recipe.data == "stream" else {"max_epochs": 3},
+        **{"max_steps": 15} if recipe.counts_steps else {"max_epochs": 3},
     ).fit(module, ckpt_path=max(folder.glob("*.ckpt"), default=None) if recipe.resumes else None)
 
 
@@ -319,18 +323,69 @@ def test_a_plateau_schedule_survives_a_restart(tmp_path):
     assert rates[0] < 1e-4
 
 
+@contextlib.contextmanager
+def served(store):
+    settings = {"run_id": "r", "total_global_steps": 0, "sync_interval": 4}
+    with synchronizer(store, heartbeat_timeout_s=120, **settings) as address:
+        wait_for_settings(address)
+        with OperatorClient(address) as operator:
+            yield Run(address, operator)
+
+
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        replace(HF, data="by-steps", resumes=True),
+        *for_release(
+            *(replace(x, resumes=True) for x in (HF, LIGHTNING)),
+            *(replace(x, data="stream") for x in (HF, LIGHTNING)),
+            replace(LIGHTNING, data="by-steps", resumes=True),
+            replace(LIGHTNING, data="reloaded"),
+        ),
+    ],
+    ids=str,
+)
+def test_a_trainer_goes_on_after_skipped_data(recipe, tmp_path):
+    """A limit in steps is reached on later data. A limit in epochs ends with the data."""
+    store = tmp_path / "store"
+
+    def train(run, stop_at):
+        options = {"address": run.address, "learner_id": "a", "checkpoints": tmp_path / "disk"}
+        diloco = recipe.integration.DilocoCallback(**options)
+
+        def before_step(_):
+            if (local_step := diloco.learner.local_step) == stop_at:
+                wait_for(lambda: run.row().local_step == local_step)
+                wait_for(lambda: run.operator.status().global_step)
+                raise Stopped
+
+        rows = batches_of(recipe, tmp_path / "fleet", diloco, before_step)
+        run.left()
+        return rows
+
+    with served(store) as run:
+        train(run, 3)
+        name = run.operator.take_snapshot(timeout_s=60, show=print)
+        wait_for(lambda: run.operator.status().snapshot.complete == name)
+        train(run, 9)
+    restore_store(store, "r", store / "snapshots", name, "discarded")
+    with served(store) as run:
+        rows = train(run, 12) + train(run, None)
+    plain = batches_of(recipe, tmp_path / "plain")
+    later = [x for x in plain if x[0] >= 9]
+    if not recipe.counts_steps:
+        assert rows == later
+        return
+    # The script seeds the next epoch's shuffle by the trainer's epoch, which has gone back.
+    ours, theirs = ([i for x in part[: len(later)] for i in x[3]] for part in (rows, later))
+    assert (ours[:2], sorted(ours)) == (theirs[:2], sorted(theirs))
+    assert {x[0]: x[2] for x in rows} == {x[0]: x[2] for x in plain if x[0] >= 3}
+
+
 @pytest.mark.parametrize("recipe", [HF, *for_release(LIGHTNING)], ids=str)
 def test_a_restored_snapshot_beats_a_later_checkpoint_of_the_trainer(recipe, tmp_path, caplog):
     """The checkpoint is two epochs ahead, and is still the newest at a second restart."""
     recipe, store, adam_steps = replace(recipe, resumes=True), tmp_path / "store", []
-
-    @contextlib.contextmanager
-    def served():
-        settings = {"run_id": "r", "total_global_steps": 0, "sync_interval": 4}
-        with synchronizer(store, heartbeat_timeout_s=120, **settings) as address:
-            wait_for_settings(address)
-            with OperatorClient(address) as operator:
-                yield Run(address, operator)
 
     def train(run, stop_at):
         options = {"address": run.address, "learner_id": "a", "checkpoints": tmp_path / "disk"}
@@ -348,13 +403,13 @@ def test_a_restored_snapshot_beats_a_later_checkpoint_of_the_trainer(recipe, tmp
         run.left()
         return rows
 
-    with served() as run:
+    with served(store) as run:
         rows = train(run, 3)
         name = run.operator.take_snapshot(timeout_s=60, show=print)
         wait_for(lambda: run.operator.status().snapshot.complete == name)
         train(run, 13)
     restore_store(store, "r", store / "snapshots", name)
-    with served() as run:
+    with served(store) as run:
         rows += train(run, 6)
         assert "keeps the optimizer state of the discarded steps" in caplog.text
         before = adam_steps[-1]

@@ -100,6 +100,8 @@ def fill(bench: Bench, start: int, length: int = 0) -> int:
 def test_the_reserve_grows_with_the_samples_used_up_to_256_leases():
     """A short run on ordered data thus reads its beginning, whichever learner comes first."""
     bench, stop = Bench(data_length=0), 0
+    assert not bench.data.wants, "the script may yet declare a length"
+    assert bench.data.take(1) is None
     for num_used in range(0, 400, 4):
         stop = fill(bench, stop)
         assert stop - num_used == min(max(4 * num_used, 8), 256 * 4)

@@ -263,6 +263,17 @@ def test_learners_train_through_an_outage_of_many_leases():
     assert watched.records[-1].data.num_merged > len(times) * 35 // 47, "the outage's work counts"
 
 
+def test_returned_samples_are_trained_right_after_the_reserve_of_their_new_holder():
+    spec = replace(SPEC, settings=replace(SPEC.settings, data_length=100_000))
+    watched = Watched(spec).play(
+        Join(learner=0), Join(learner=1), *ticks(8, 0, 1), Leave(learner=1), *ticks(60, 0)
+    )
+    left, survivor = watched.trained
+    first = next(i for i, sample in enumerate(survivor) if sample in left)
+    # Both had trained equally many samples, and held up to four times as many in reserve.
+    assert 2 * len(left) < first <= 5 * len(left) + 2 * SPEC.settings.data_lease_length
+
+
 @pytest.mark.parametrize("dies_after", [12, *for_release(3, 20)])
 def test_a_script_that_stops_after_one_epoch_trains_all_of_it_although_a_learner_dies(dies_after):
     spec = replace(SPEC, settings=replace(SPEC.settings, data_length=300))

@@ -118,8 +118,8 @@
 {{- if and $planned (eq (lower $run.DILOCO_DATA_MODE) "shards") (lt $planned (atoi (include "diloco.allLearners" .))) }}
 {{- fail "run.num_learners is below the number of learners, so some would get no data; remove it, or set run.data_mode to leases" }}
 {{- end }}
-{{- if and ($v.snapshots).skipData (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
-{{- fail "snapshots.skipData needs a run with run.data_mode leases; remove it" }}
+{{- if and ($v.snapshots).skipData (ne (toString ($v.snapshots).skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
+{{- fail "a number in snapshots.skipData needs a run with run.data_mode leases; set it to discarded" }}
 {{- end }}
 {{- $usual := ternary 12 $declared.run.num_fragments.default (eq (lower ($run.DILOCO_RECIPE | default "")) "fast") }}
 {{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $usual)) }}

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from decoupled_diloco.values.versions import Incarnation
-from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import DataLease, DataRecord
 from synchronizer_server.core.effects import GrantData
 from synchronizer_server.core.events import DataFailed, DataRequested, LearnerJoined, StepReported
 from synchronizer_server.core.roster import Learner, LearnerState
@@ -33,12 +34,25 @@ class DataDispatcher:
             leases.failed(event.learner_id, event.incarnation, event.ranges, event.num_steps)
             return
         learner.last_seen_at = now
+        leases = self._declare(leases, event.data_length)
         lease = leases.grant(event.learner_id, event.incarnation, event.request_id)
         if lease is None and leases.is_full(event.learner_id, event.incarnation):
             self._full[event.learner_id] = event.incarnation
         self.state.effects.append(
             GrantData(learner_id=event.learner_id, incarnation=event.incarnation, lease=lease)
         )
+
+    def _declare(self, leases: DataLeases, length: int) -> DataLeases:
+        """Begins the data anew with a script's length, if the run has none yet. Returns it."""
+        state = self.state
+        if length == leases.length or not state.is_data_length_open:
+            return leases
+        state.data = DataLeases(
+            length=length,
+            lease_length=state.settings.data_lease_length,
+            record=DataRecord(length=length, went_back=leases.returning.record),
+        )
+        return state.data
 
     def on_joined(self, event: LearnerJoined, now: float) -> None:
         """Gives a new incarnation the leases it claims, and reclaims the learner's others.
@@ -48,6 +62,9 @@ class DataDispatcher:
         state = self.state
         if state.data is None:
             return
+        if 0 < max((x.where.stop for x in event.claims), default=0) <= event.data_length:
+            # The leader that granted these leases has died before it recorded their length.
+            self._declare(state.data, event.data_length)
         state.data.joined(
             event.learner_id,
             event.incarnation,

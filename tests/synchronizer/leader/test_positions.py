@@ -63,7 +63,7 @@ async def test_a_failing_store_stops_nothing_and_is_tried_again(monkeypatch, cap
             await positions.flush(60)
         assert caplog.text.count("bad disk") == 2
         await positions.flush(60)
-        assert fleet.store.read_positions().shards == {0: (0, b"starts", b"places")}
+        assert fleet.store.read_positions().shards == {0: ShardPosition(0, b"starts", b"places")}
 
 
 @pytest.mark.parametrize("shards", [3, [[0, 1, ""]], [[0, -1, "", ""]], [[0, 1, "a", 5]]])

@@ -143,6 +143,18 @@ async def test_invalid_lease_claim_is_refused(fleet, claim):
     assert (await refusal(learner.join(leases=many))).reason is Reason.MALFORMED
 
 
+async def test_claims_give_a_new_leader_the_length_that_no_record_has():
+    store, settings = MemoryStore(), make_settings(data_mode="leases", num_learners=1)
+    async with serving(settings=settings, store=store) as fleet:
+        (learner,) = await fleet.seeded("a")
+    async with serving(settings=settings, store=store) as fleet:
+        again, before = FakeLearner(fleet, "a"), {"previous_incarnation": learner.incarnation}
+        later = again.join(**before, leases=[pb.DataLease(lease_id=1, epoch=1, stop=10)])
+        assert (await refusal(later)).reason is Reason.LEASE_LOST
+        await again.join(**before, leases=[pb.DataLease(lease_id=1, stop=10)], data_length=40)
+        assert again.joined.settings.data_length == core_of(fleet).data.record.length == 40
+
+
 async def test_any_number_of_learners_may_join_where_data_is_leased(fleet):
     joined = [await fleet.learner(f"l{i}") for i in range(6)]
     assert sorted(x.joined.shard for x in joined) == list(range(6))

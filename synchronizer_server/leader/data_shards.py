@@ -1,0 +1,66 @@
+"""Assigns data shards to learner ids, and passes on the shard of a learner that was drained."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from synchronizer_server.core.roster import Learner, LearnerState, Roster
+from synchronizer_server.core.synchronizer import SynchronizerCore
+
+_MOST_NAMED: Final = 5
+
+
+def assign_shard(core: SynchronizerCore, learner_id: str, claimed: int | None) -> int:
+    """Returns a learner's shard. A new id takes an unused one first, and then a drained one.
+
+    An id never changes its shard, because its checkpoints hold a position in that one.
+
+    Args:
+        core: the leader's core.
+        learner_id: the learner that joins.
+        claimed: the shard that it prefers.
+
+    Raises:
+        DilocoError: NO_SHARD_LEFT.
+    """
+    roster = core.state.roster
+    known, shard = roster.find(learner_id), core.shard_for(learner_id, claimed)
+    if shard is not None and (known is None or known.state is not LearnerState.DRAINED):
+        return shard
+    holders = {x.shard: x for x in roster if x.state is not LearnerState.DRAINED}
+    if shard in holders:
+        successor = holders[shard].learner_id
+        raise DilocoError(
+            Reason.NO_SHARD_LEFT,
+            f"{learner_id} cannot join: it was drained, and {successor} has taken over its data "
+            f"shard; drain {successor} first, or drain another learner and join under a new id",
+        )
+    if shard is not None:
+        return shard
+    drained = [x for x in range(core.state.settings.num_learners) if x not in holders]
+    if not drained:
+        raise _all_taken(learner_id, list(holders.values()))
+    return claimed if claimed in drained else drained[0]
+
+
+def steps_on(shard: int, roster: Roster) -> int:
+    """Returns the local step that the ids on a shard have reached, one after the other."""
+    return max((x.local_step for x in roster if x.shard == shard), default=0)
+
+
+def _all_taken(learner_id: str, holders: list[Learner]) -> DilocoError:
+    away = [x for x in holders if not x.live]
+    reuse = f", or join under the id of one that is away ({_names(away)})" if away else ""
+    return DilocoError(
+        Reason.NO_SHARD_LEFT,
+        f"{learner_id} cannot join: all {len(holders)} data shards belong to other learner ids. "
+        f"To replace a learner, run `diloco drain` on it first{reuse}. To add one, begin a branch "
+        "(--branch-from) with more num_learners, or with data_mode = leases, which admits any "
+        "number of learners",
+    )
+
+
+def _names(learners: Iterable[Learner]) -> str:
+    return ", ".join(sorted(x.learner_id for x in learners)[:_MOST_NAMED])

@@ -1,0 +1,166 @@
+"""Sites are added, replaced and rolled back, and are judged by the samples that they train."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+
+import pytest
+from torch.utils.data import DataLoader
+
+from benchmarks.harness.polling import until
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from learner_client.data.order import SampleOrder
+from learner_client.integrations.loading import FleetBatchSampler
+from synchronizer_server.core import events
+from synchronizer_server.node.branch import branch_stores
+from synchronizer_server.node.restore import restore_store
+from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
+from tests.support.learner.learner_kit import descend, make_settings
+from tests.support.synchronizer.shard_kit import running
+from tests.support.tiers import for_release
+
+pytestmark = pytest.mark.asyncio
+
+LENGTH = 5000
+SHARDS = make_settings(num_learners=1, startup_wait_s=0.0, grace=False)
+LEASES = make_settings(num_learners=1, startup_wait_s=0.0, grace=False, data_mode="leases")
+LOADERS = {
+    "loader": lambda _: DataLoader(range(LENGTH), 2),
+    "sampler": lambda x: DataLoader(range(LENGTH), batch_sampler=FleetBatchSampler(x, LENGTH, 2)),
+}
+
+
+class Site(Script):
+    """A script that notes the samples of its steps."""
+
+    def __init__(self, hub, folder, name="a", loader="loader", start=None):
+        super().__init__(hub, folder, name, snapshots=folder / "snapshots")
+        self.hub, self.name, self.samples = hub, name, []
+        self._loader, self._start = LOADERS[loader], start
+
+    @functools.cached_property
+    def _batches(self):
+        return self.learner.batches(self._loader(self.learner), start=self._start)
+
+    async def train_until(self, condition):
+        async with asyncio.timeout(120):
+            while not condition():
+                # The leader runs in this loop, and a batch may wait for its lease.
+                if self.learner.settings.data_mode == "leases":
+                    batch = await asyncio.to_thread(next, self._batches)
+                else:
+                    batch = next(self._batches)
+                self.samples += batch.tolist()
+                descend(self.model, self.optimizer)
+                await asyncio.sleep(0.01)
+        row = self.hub.engine.core.state.roster.find(self.name)
+        await until(lambda: not self.samples or row.local_step == self.learner.local_step)
+
+    async def snapshot(self):
+        request = asyncio.ensure_future(self.hub.engine.snapshots.take("request"))
+        await self.train_until(lambda: self.hub.engine.snapshots.status().complete)
+        return str(await request)
+
+    async def drain(self):
+        self.hub.engine.handle(events.LearnerDrained(learner_id=self.name, reason="for good"))
+        await until(lambda: self.learner.draining)
+
+
+def hub_in(folder, run):
+    return running(folder / "store", 1, run, snapshots=folder / "snapshots")
+
+
+def restore(folder, skip_data):
+    return restore_store(folder / "store", SHARDS.run_id, folder / "snapshots", "latest", skip_data)
+
+
+async def test_a_run_records_the_declared_length_and_admits_further_sites(tmp_path):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, loader="sampler") as first:
+        await first.rounds(2)
+        async with Site(hub, tmp_path, "b", "sampler").beside(first) as second:
+            await second.rounds(2)
+    assert len({*first.samples, *second.samples}) == len(first.samples) + len(second.samples)
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, "c") as other:
+        assert other.learner.settings.data_length == LENGTH
+        with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
+            other.learner.data.batch(2, length=7)
+
+
+async def test_of_two_lengths_that_are_declared_at_once_the_first_counts(tmp_path):
+    async with (
+        hub_in(tmp_path, LEASES) as hub,
+        Site(hub, tmp_path) as first,
+        Site(hub, tmp_path, "b") as second,
+    ):
+        assert await asyncio.to_thread(first.learner.data.batch, 1, length=LENGTH) == [(0, 0)]
+        with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
+            await asyncio.to_thread(second.learner.data.batch, 1, length=7)
+
+
+@pytest.mark.integration
+async def test_a_branch_continues_data_of_the_declared_length_and_begins_any_other(tmp_path):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, loader="sampler") as parent:
+        await parent.train_until(lambda: hub.engine.core.state.data.totals.merged)
+        await parent.snapshot()
+    for length in (LENGTH, 700, 0):
+        folder = tmp_path / str(length)
+        stores, own = [folder / "store"], folder / "snapshots"
+        branch_stores(stores, LEASES.run_id, own, source=tmp_path / "snapshots", choice="latest")
+        async with hub_in(folder, LEASES) as hub, Site(hub, folder) as site:
+            [(_, index)] = await asyncio.to_thread(site.learner.data.batch, 1, length=length)
+            assert (index > 0) == (length == LENGTH)
+            assert hub.engine.core.state.data.length == length
+
+
+@pytest.mark.parametrize("skip_data", [None, *for_release("discarded")])
+async def test_a_new_id_continues_the_shard_of_a_drained_site(tmp_path, skip_data):
+    async with hub_in(tmp_path, SHARDS) as hub:
+        async with Site(hub, tmp_path) as old:
+            await old.snapshot()
+            at_snapshot = len(old.samples)
+            await old.rounds(2)
+            with pytest.raises(DilocoError, match=r"diloco drain.*--branch-from"):
+                await Site(hub, tmp_path, "b").__aenter__()
+            await old.drain()
+        async with Site(hub, tmp_path, "b") as new:
+            await new.rounds(2)
+        with pytest.raises(DilocoError, match="b has taken over its data shard") as caught:
+            await Site(hub, tmp_path).__aenter__()
+    assert caught.value.reason is Reason.NO_SHARD_LEFT
+    samples = old.samples + new.samples
+    assert samples == list(range(len(samples)))
+    restore(tmp_path, skip_data)  # The snapshot knows only the old id.
+    async with hub_in(tmp_path, SHARDS) as hub, Site(hub, tmp_path, "b") as again:
+        await again.rounds(1)
+    assert again.samples[0] == len(samples) if skip_data else again.samples[0] <= at_snapshot
+
+
+@pytest.mark.parametrize("loader", ["loader", *for_release("sampler")])
+async def test_a_restore_skips_exactly_the_discarded_samples_of_a_shard(tmp_path, caplog, loader):
+    async with hub_in(tmp_path, SHARDS) as hub, Site(hub, tmp_path, loader=loader) as first:
+        await first.snapshot()
+        await first.rounds(4)
+    result = restore(tmp_path, "discarded")
+    assert f"its {result.skipped_steps[0]} discarded inner steps" in result.describe()
+    samples = first.samples
+    async with hub_in(tmp_path, SHARDS) as hub:
+        for source in ("snapshot", "checkpoint"):
+            async with Site(hub, tmp_path, loader=loader) as again:
+                assert again.source == source
+                assert source == "checkpoint" or again.num_steps < first.num_steps
+                await again.rounds(1)
+            samples += again.samples
+    order = SampleOrder(LENGTH, epoch=0, seed=0) if loader == "sampler" else range(LENGTH)
+    assert samples == [order[i] for i in range(len(samples))]
+    assert "DATA_" not in caplog.text
+
+
+async def test_a_script_that_positions_itself_before_the_skipped_data_is_warned(tmp_path, caplog):
+    async with hub_in(tmp_path, SHARDS) as hub, Site(hub, tmp_path) as first:
+        await first.snapshot()
+        await first.rounds(2)
+    restore(tmp_path, "discarded")
+    async with hub_in(tmp_path, SHARDS) as hub, Site(hub, tmp_path, start=1) as again:
+        await again.rounds(1)
+    assert "DATA_NOT_RESUMED: the run was restored with --skip-data" in caplog.text
