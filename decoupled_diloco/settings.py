@@ -261,7 +261,10 @@ class RunSettings:
         of=("shards", "leases"),
     )
     data_length: int = setting(
-        0, "samples per epoch of leased data; 0 takes the script's, or else means unbounded data", Group.DATA, bounds=(0, inf)
+        0,
+        "samples per epoch of leased data; 0 takes the script's, or else means unbounded data",
+        Group.DATA,
+        bounds=(0, inf),
     )
     data_lease_length: int = setting(256, "samples per data lease", Group.DATA, bounds=(1, inf))
     snapshot_every: int = setting(

@@ -960,6 +960,7 @@ class LearnerStatus(_message.Message):
     TOKENS_DISCARDED_FIELD_NUMBER: _builtins.int
     MERGED_SHARE_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Its id."""
     state: _builtins.str
@@ -1012,6 +1013,8 @@ class LearnerStatus(_message.Message):
     """Merged tokens over merged, overwritten and discarded ones; absent before there are any."""
     site: _builtins.str
     """The site that it named when it joined this leader; empty if it named none."""
+    release: _builtins.str
+    """Its release, or the range that one before 0.5.0 shows; empty until it has joined this leader."""
     @_builtins.property
     def incarnation(self) -> _types_pb2.Incarnation:
         """Its newest incarnation."""
@@ -1051,10 +1054,11 @@ class LearnerStatus(_message.Message):
         tokens_discarded: _builtins.int = ...,
         merged_share: _builtins.float | None = ...,
         site: _builtins.str = ...,
+        release: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "incarnation", b"incarnation", "loss", b"loss", "merged_share", b"merged_share", "recent_loss", b"recent_loss"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "merged_share", b"merged_share", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_discarded", b"tokens_discarded", "tokens_merged", b"tokens_merged", "tokens_overwritten", b"tokens_overwritten", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "_merged_share", b"_merged_share", "_recent_loss", b"_recent_loss", "accepted", b"accepted", "bytes_down", b"bytes_down", "bytes_up", b"bytes_up", "data_position", b"data_position", "data_stop", b"data_stop", "dropped", b"dropped", "heard_seconds_ago", b"heard_seconds_ago", "incarnation", b"incarnation", "labels", b"labels", "last_reason", b"last_reason", "learner_id", b"learner_id", "local_step", b"local_step", "loss", b"loss", "merged_share", b"merged_share", "protocol_version", b"protocol_version", "quarantine", b"quarantine", "recent_loss", b"recent_loss", "refused", b"refused", "release", b"release", "shard", b"shard", "site", b"site", "stalled_seconds", b"stalled_seconds", "state", b"state", "tokens_discarded", b"tokens_discarded", "tokens_merged", b"tokens_merged", "tokens_overwritten", b"tokens_overwritten", "tokens_per_second", b"tokens_per_second", "tokens_processed", b"tokens_processed", "versions_behind", b"versions_behind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015

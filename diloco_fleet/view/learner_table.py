@@ -29,10 +29,12 @@ _NUMBERS: Final = (
     "merged",
     "in model",
     "restarts",
+    "release",
 )
 _LEAST_FIRST: Final = (
     "down",
     "up",
+    "release",
     "tokens/s",
     "merged",
     "behind",
@@ -66,6 +68,12 @@ class LearnerTable:
             # A leader before release 0.5.0 keeps no account.
             shown.remove("in model")
             leave.remove("in model")
+        releases = {x.release for x in self.status.learners} - {""}
+        if not releases:  # A leader before release 0.6.0 knows none.
+            shown.remove("release")
+            leave.remove("release")
+        elif len(releases) > 1:  # It shows how far an upgrade is.
+            leave.sort(key=lambda name: name == "release")
         table = self._table(shown)
         wide = options.update(max_width=_UNBOUNDED)
         while leave and Measurement.get(console, wide, table).maximum > options.max_width:
@@ -114,7 +122,7 @@ def shown_loss(learner: admin_pb2.LearnerStatus) -> float:
     return learner.recent_loss if learner.HasField("recent_loss") else learner.loss
 
 
-def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
+def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str | Text]:
     """Returns the cells of a learner's row by column name."""
     rest = learner.dropped + learner.refused
     return {
@@ -128,6 +136,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str]:
         "merged": f"{learner.accepted} (-{rest})" if rest else str(learner.accepted),
         "in model": f"{learner.merged_share:.0%}" if learner.HasField("merged_share") else "-",
         "restarts": str(restarts) if restarts else "",
+        "release": literal(learner.release or "-"),
     }
 
 

@@ -17,6 +17,7 @@ from decoupled_diloco.rpc.wire import (
     tensors_to,
 )
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.telemetry.metrics import version
 from decoupled_diloco.v1 import admin_pb2, synchronizer_pb2, types_pb2
 from decoupled_diloco.values.fingerprints import DETECTED_ADDED_TOKENS
 from decoupled_diloco.values.versions import Version
@@ -163,6 +164,7 @@ class Admission:
             claim=self._search.claim,
             site=link.identity.site,
             follows_tokens=True,
+            release=version(),
             labels=link.identity.labels,
             fingerprints={
                 name: x

@@ -21,12 +21,17 @@ from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.shards.status import shard_statuses
 
 
-def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> pb.GetStatusResponse:
+def status_message(
+    engine: Engine,
+    labels: Mapping[str, Mapping[str, str]],
+    releases: Mapping[str, str] | None = None,
+) -> pb.GetStatusResponse:
     """Returns the status of a synchronizer.
 
     Args:
         engine: the leader's engine.
         labels: the labels that each learner sent at Join.
+        releases: the release of each.
     """
     state = engine.core.state
     now = engine.deps.clock()
@@ -57,6 +62,7 @@ def status_message(engine: Engine, labels: Mapping[str, Mapping[str, str]]) -> p
                 now,
                 published=published,
                 labels=labels.get(x.learner_id, {}),
+                release=(releases or {}).get(x.learner_id, ""),
                 position=positions.get(x.learner_id, (0, 0)),
             )
             for x in learners
@@ -194,6 +200,7 @@ def _learner(
     *,
     published: Sequence[int],
     labels: Mapping[str, str],
+    release: str,
     position: tuple[int, int],
 ) -> pb.LearnerStatus:
     totals = engine.totals
@@ -220,6 +227,7 @@ def _learner(
         tokens_discarded=work.discarded,
         merged_share=work.merged_share,
         labels=labels,
+        release=release,
         data_position=position[0],
         data_stop=position[1],
         tokens_processed=work.trained,

@@ -90,7 +90,7 @@ class AdminService(rpc.AdminServiceServicer):
 
     def status(self) -> pb.GetStatusResponse:
         """Returns the leader's current status."""
-        return status_message(self._engine, self._joins.labels)
+        return status_message(self._engine, self._joins.labels, self._joins.releases)
 
     async def _get_status(self, request: pb.GetStatusRequest) -> pb.GetStatusResponse:
         status = self.status()

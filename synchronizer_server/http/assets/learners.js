@@ -96,6 +96,7 @@ const columns = [
     text: ({ learner }) => learner.last_reason || "-",
     tone: ({ learner }) => (learner.last_reason ? "warning" : ""),
   },
+  { name: "release", text: ({ learner }) => learner.release || "-" },
   {
     name: "last seen",
     number: true,

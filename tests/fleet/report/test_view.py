@@ -178,6 +178,14 @@ def test_a_narrow_terminal_drops_columns_and_cuts_no_value(width: int) -> None:
         assert "disconnected, restarting" in narrow[3]
 
 
+def test_a_narrow_terminal_keeps_the_releases_if_they_differ() -> None:
+    seen = status()
+    seen.learners[0].release, seen.learners[1].release = "0.5.0", "[red]0.6.0"
+    console = Console(width=48, file=io.StringIO(), record=True)
+    console.print(LearnerTable(seen, {}))
+    assert {"release", "0.5.0", "[red]0.6.0"} <= set(console.export_text().split())
+
+
 def test_learner_that_left_is_not_shown_as_behind() -> None:
     seen = status()
     for state, shown in (("drained", "-"), ("left", "-"), ("gone", "24")):
