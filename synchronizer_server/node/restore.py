@@ -23,6 +23,7 @@ from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RoundStore
+from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.disk import DiskStore
 from synchronizer_server.store.envelope import decode_record
 from synchronizer_server.store.files import read_if_exists
@@ -225,6 +226,7 @@ def _restore(
     )
     if shards:
         store.keep_positions(Positions(term, shards))
+    restore_curves(store, manifest.name)
     return result
 
 
