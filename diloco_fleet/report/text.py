@@ -48,12 +48,13 @@ _DEFINITIONS: Final = f"""\
   fragments. Bytes down count every watcher, the evaluator too.
 - **step overhead**: time inside `learner.step` beyond the user's own step, over all inner steps;
   its share is of the whole loop.
-- **tokens merged**: tokens of the contributions, over the number of fragments. It omits the
-  steps made while a fragment was in flight, so it is far below **tokens** when steps are very fast.
-- **work**: the leader's account of each step in each fragment. A step is merged, overwritten in the
-  ordinary delay between a push and its update, or discarded by a longer delay, a missed round or a
-  crash. Steps after a fragment's last round are left out, so in a short run its merged share is
-  above **tokens merged** over **tokens**. It counts no token after the run's last round.
+- **work**: the leader's account of each step in each fragment, since the initial weights and up to
+  the last round. A step is merged, overwritten in the ordinary delay between a push and its update,
+  or discarded by a longer delay, a missed round or a crash.
+- **tokens**, **tokens merged**: the totals of that account, the latter over the number of
+  fragments. The shares of **work** leave out the steps after a fragment's last round, so in a short
+  run the merged share is above their ratio.
+- **tokens per second**: the tokens in the learners' journals over the window, pauses included.
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
   are given back and trained again if their learner died or left, or if its work was discarded.

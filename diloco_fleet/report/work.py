@@ -28,6 +28,14 @@ def work_shares(metrics: RunMetrics) -> tuple[WorkShares | None, dict[str, WorkS
     return _shares(total), {name: _shares(x) for name, x in account.items()}
 
 
+def token_counts(metrics: RunMetrics, num_fragments: int) -> tuple[int, int] | None:
+    """Returns the fleet's trained and merged tokens; None without an account."""
+    if not (account := _newest_account(metrics).values()):
+        return None
+    num_merged = sum(x.merged for x in account)
+    return sum(x.trained for x in account), round(num_merged / num_fragments)
+
+
 def _newest_account(metrics: RunMetrics) -> dict[str, Work]:
     """Returns the last readable account of the highest term. It covers the whole run."""
     by_term: dict[int, dict[str, Work]] = {}

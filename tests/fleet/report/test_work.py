@@ -17,6 +17,7 @@ def test_report_gives_the_fates_of_the_fleets_work_and_of_each_learners():
     older = [account(term, a=[1, 1, 0, 0]) for term in (2, 1)]
     report = report_of(synchronizer=[older[0], newest, account(2, a="damaged"), older[1]])
     assert report.work == WorkShares(tokens=58, merged=0.65, overwritten=0.1, discarded=0.25)
+    assert (report.tokens, report.tokens_merged) == (58, 130)
     assert "| b | 28 | 40.0% | 10.0% | 50.0% |" in markdown(report)
 
 
