@@ -372,14 +372,7 @@ def plain_line(scene: Scene) -> str:
     elif first := next((x for x in status.curves.evaluations if x.points), None):
         newest = first.points[-1]
         parts.append(f"evaluation {first.name} {newest.value:.4g} at {newest.global_step}")
-    parts += [
-        f"tokens/s {sum(learner.tokens_per_second for learner in live):,.0f}",
-        f"fragments behind {max((learner.versions_behind for learner in live), default=0)}",
-        f"quorum {status.quorum}",
-        f"grace {status.pace.grace_seconds:.3f}s",
-        f"since the term began {duration(status.uptime_seconds)} ago: "
-        f"{', '.join(_totals(status.totals))}",
-    ]
+    parts.append(f"tokens/s {sum(learner.tokens_per_second for learner in live):,.0f}")
     parts += leadership_lines(scene.synchronizers)[:1]
     if status.shards:
         parts.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")

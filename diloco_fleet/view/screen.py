@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections.abc import Callable
 from typing import Final
@@ -14,6 +15,8 @@ from diloco_fleet.view.live import Scene, plain_line, render
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
+_COLUMNS: Final = 100
+_INDENT: Final = " " * len("00:00:00 ")
 
 
 class TableScreen:
@@ -57,16 +60,31 @@ class LineScreen:
 
     def show(self, message: str) -> None:
         """Writes a message."""
+        self._write_stamped(printable(message))
+
+    def tick(self, scene: Callable[[], Scene]) -> None:
+        """Writes the progress when the interval is over."""
+        if time.monotonic() >= self._due:
+            self._due = time.monotonic() + LINE_INTERVAL_S
+            self._write_stamped(f"\n{_INDENT}".join(_fitted(plain_line(scene()))))
+
+    def _write_stamped(self, text: str) -> None:
         try:
-            self._write(f"{time.strftime('%H:%M:%S')} {printable(message)}")
+            self._write(f"{time.strftime('%H:%M:%S')} {text}")
         except BrokenPipeError:
             self._write = lambda _: None
 
-    def tick(self, scene: Callable[[], Scene]) -> None:
-        """Writes a line when the interval is over."""
-        if time.monotonic() >= self._due:
-            self._due = time.monotonic() + LINE_INTERVAL_S
-            self.show(plain_line(scene()))
+
+def _fitted(line: str) -> list[str]:
+    """Breaks a line between its parts, and within a part only if that alone is too long."""
+    width = _COLUMNS - len(_INDENT)
+    lines: list[str] = []
+    for part in line.split(" | "):
+        if lines and len(joined := f"{lines[-1]} | {part}") <= width:
+            lines[-1] = joined
+        else:
+            lines += textwrap.wrap(part, width, break_on_hyphens=False)
+    return lines
 
 
 Screen = TableScreen | LineScreen

@@ -245,8 +245,7 @@ def test_before_the_first_answer() -> None:
 def test_before_the_first_round_its_figures_are_a_dash() -> None:
     early = status()
     early.totals.Clear()
-    for shown in (drawn(scene(status=early)), plain_line(scene(status=early))):
-        assert "participation -, measured H -" in shown
+    assert "participation -, measured H -" in drawn(scene(status=early))
 
 
 def test_the_last_loss_stays_when_the_learners_have_finished() -> None:
@@ -268,11 +267,7 @@ def test_the_plain_line_is_one_line_with_everything_that_matters() -> None:
         "live 2/3",
         "loss 2.395",
         "held-out loss 2.718 at 150",
-        "fragments behind 3",
-        "since the term began 12 s ago: up 1.5 MB, down 0 B, participation 98%, ",
-        "measured H 24.5",
-        "quorum 2",
-        "grace 0.125s",
+        "tokens/s 5,000",
         "round 201 has waited 12 s, quorum: 1 of 2: learner-2",
     ):
         assert part in line
@@ -323,6 +318,9 @@ def test_lines_where_the_console_is_no_terminal() -> None:
         screen.tick(scene)
     assert len(lines) == 2, "within one interval the second tick is silent"
     assert lines[0].endswith(" hello")
+    progress = lines[1].splitlines()
+    assert max(map(len, progress)) <= 100
+    assert " | ".join(x[9:] for x in progress) == plain_line(scene())
 
 
 def test_a_reader_that_went_away_stops_nothing() -> None:
