@@ -35,9 +35,9 @@ _AVERAGED_STEPS: Final = 32
 def longest_span(num_fragments: int, *, is_needed: bool = False) -> int:
     """The most rounds that one step serves, which bounds the copies that a learner holds.
 
-    Beyond half of the fragments, a learner would copy those that it has just overwritten. Updates
-    overwrite the step in which they arrive, so a span of n loses n / P of the work. If the quorum
-    needs every learner, rounds wait rather than lose more than a quarter.
+    Without kept steps, a learner with more than half of the fragments would also copy those that it
+    has just overwritten, and a span of n loses n / P of the work. If the quorum needs every
+    learner, rounds wait rather than lose more than a quarter.
     """
     return max(num_fragments // (4 if is_needed else 2), 1)
 
