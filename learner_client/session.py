@@ -111,6 +111,8 @@ class Session:
             patience = self.exchange.join_progress, self._join_timeout_s
             join_wait.wait_for(self.exchange.synced, *patience)
             self._begin(join_wait.wait_for(self._buffers.fetch(), *patience))
+        if isinstance(worker, Worker):
+            self._monitor.progress.start(self._stepped_at)
 
     async def join_in_loop(self) -> None:
         """Like `join`, but runs the background work in the current event loop."""
@@ -211,6 +213,7 @@ class Session:
         self._monitor.journal.on_step(
             self.exchange, num_tokens=num_tokens, loss=loss, step_s=loop_s, overhead_s=now - began
         )
+        self._monitor.progress.on_step(self.exchange, now)
 
     # -- wait --------------------------------------------------------------------------------
 

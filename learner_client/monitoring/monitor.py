@@ -10,6 +10,7 @@ from learner_client.core.connection import Change
 from learner_client.core.leadership import Move
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.metrics import LearnerCollector, serve_metrics
+from learner_client.monitoring.progress import ProgressLines
 
 
 class Monitor:
@@ -17,6 +18,7 @@ class Monitor:
 
     Attributes:
         journal: the journal. One given as a path records nothing until `running` opens it.
+        progress: the lines that show a site's progress.
     """
 
     def __init__(
@@ -27,6 +29,7 @@ class Monitor:
         on_move: Callable[[Move], None] | None,
     ) -> None:
         self.journal = journal if isinstance(journal, LearnerJournal) else LearnerJournal(None)
+        self.progress = ProgressLines()
         self._path = Path(journal) if isinstance(journal, str | Path) else None
         self._metrics_address = metrics_address
         self._on_change = on_change

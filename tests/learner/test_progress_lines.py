@@ -1,0 +1,45 @@
+"""A site prints its progress, unless its script decides about logging."""
+
+import logging
+from types import SimpleNamespace
+
+from decoupled_diloco.values.endings import RunProgress
+from learner_client.monitoring.progress import ProgressLines
+
+
+def train():
+    """Takes 45 s of steps with 1,000 tokens. Four take 0.5 s each, and the fifth takes 3 s."""
+    lines, now = ProgressLines(), 0.0
+    exchange = SimpleNamespace(
+        counts=SimpleNamespace(num_tokens=0, loss=2.34567),
+        run_progress=RunProgress(200, 800),
+        connection=SimpleNamespace(online=True),
+    )
+    lines.start(now)
+    for step_s in [0.5, 0.5, 0.5, 0.5, 3.0] * 9:
+        now += step_s
+        exchange.counts.num_tokens += 1000
+        exchange.connection.online = now < 20
+        lines.on_step(exchange, now)
+    lines._spool.close(timeout_s=60)
+
+
+def test_lines_go_to_standard_error_and_count_the_time_of_pauses(monkeypatch, capsys):
+    monkeypatch.setattr(logging.root, "handlers", [])
+    train()
+    line = "diloco: global step 200 (25%) | loss 2.346 | tokens/s 1,000"
+    assert capsys.readouterr() == ("", f"{line}\n{line} | offline\n")
+
+
+def test_the_level_of_the_logger_silences_them(monkeypatch, caplog, capsys):
+    monkeypatch.setattr(logging.root, "handlers", [])
+    with caplog.at_level(logging.WARNING, "learner_client"):
+        train()
+    assert capsys.readouterr() == ("", "")
+
+
+def test_a_script_that_configures_logging_gets_them_there(caplog, capsys):
+    with caplog.at_level(logging.INFO):
+        train()
+    assert len(caplog.messages) == 2
+    assert capsys.readouterr() == ("", "")
