@@ -4,7 +4,10 @@ import logging
 from types import SimpleNamespace
 
 from decoupled_diloco.values.endings import RunProgress
+from learner_client import Learner
 from learner_client.monitoring.progress import ProgressLines
+from tests.support.learner.learner_kit import make_model
+from tests.support.learner.served_synchronizer import served
 
 
 def train():
@@ -36,6 +39,15 @@ def test_the_level_of_the_logger_silences_them(monkeypatch, caplog, capsys):
     with caplog.at_level(logging.WARNING, "learner_client"):
         train()
     assert capsys.readouterr() == ("", "")
+
+
+def test_a_learner_of_a_fleet_logs_them(monkeypatch, caplog):
+    monkeypatch.setattr("learner_client.monitoring.progress._FIRST_AFTER_S", 0.0)
+    with caplog.at_level(logging.INFO), served() as running:
+        with Learner(make_model(), address=running.address, learner_id="a") as learner:
+            learner.step(num_tokens=8, loss=1.5)
+        learner._session._monitor.progress._spool.close(timeout_s=60)
+    assert "diloco: global step 0 | loss 1.5 | tokens/s" in caplog.text
 
 
 def test_a_script_that_configures_logging_gets_them_there(caplog, capsys):
