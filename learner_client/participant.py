@@ -37,6 +37,7 @@ from learner_client.monitoring.status import LearnerStatus
 from learner_client.options import LearnerOptions
 from learner_client.services import termination
 from learner_client.services.batches import Batches
+from learner_client.services.ending import Ending
 from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
 from learner_client.services.schedule import GlobalSchedule
@@ -116,8 +117,9 @@ class Participant(ABC):
         )
         self._guesses = [create(self._script) for create in guesses]
         self._joined_guesses = contextlib.ExitStack()
+        self._ending = Ending(options)
         self.trainer_record = TrainerRecord(
-            self._script, self._guesses, lambda: self._view, self._call
+            self._script, self._guesses, lambda: self._view, self._call, self._ending
         )
 
     def _open_session(
@@ -280,6 +282,7 @@ class Participant(ABC):
         )
         self._num_samples = None
         self._watchdog.on_step()
+        self._ending.on_changed()
         for guess in self._guesses:
             guess.before_step()
         self._position.on_step(self.local_step + 1)
@@ -481,6 +484,8 @@ class Participant(ABC):
         self._follow_run()
         self._align_copies()
         self._has_adopted = True
+        if self._session is not None:
+            self._ending.on_adopted(self._session)
         return self.global_step
 
     # -- state -------------------------------------------------------------------------------
@@ -729,6 +734,8 @@ class Participant(ABC):
             self._transfers.release()
             if self._session is not None:
                 self._session.close(reason, timeout_s)
+                has_ended = reason == SCRIPT_ENDED and not termination.is_requested()
+                self._ending.on_left(self._session, has_script_ended=has_ended)
 
 
 def _check_workers(loader: object) -> None:

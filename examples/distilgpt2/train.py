@@ -59,7 +59,7 @@ training = TrainingArguments(
     dataloader_pin_memory=torch.cuda.is_available(),
     disable_tqdm=True,
 )
-with DilocoCallback(split_data=True, automatic="declared") as diloco:
+with DilocoCallback(split_data=True, automatic="declared", tokenizer=tokenizer) as diloco:
     trainer = Trainer(
         model,
         training,
@@ -67,10 +67,6 @@ with DilocoCallback(split_data=True, automatic="declared") as diloco:
         eval_dataset=rows[:HELD_OUT],
         callbacks=[diloco],
     )
-    if learner_id == "learner-0" and trainer.is_world_process_zero():
-        # `diloco export` adds the weights, also of a run that is interrupted.
-        model.config.save_pretrained(args.output / "model")
-        tokenizer.save_pretrained(args.output / "model")
     trainer.train()
 
 # The model now holds the published weights, the same on every learner.

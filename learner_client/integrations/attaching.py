@@ -16,14 +16,20 @@ import os
 import weakref
 from collections.abc import Callable, Iterator
 from types import ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client.integrations.unchanged import around, own_folder, splits_data, writable_folder
 from learner_client.private_names import has_names
 
+if TYPE_CHECKING:
+    from learner_client.services.ending import Ending
+
 _trained: Final[list[weakref.ref[object]]] = []
 """The model that this process has trained in the run, once there is one."""
+
+_endings: Final[weakref.WeakKeyDictionary[object, Ending]] = weakref.WeakKeyDictionary()
+"""The ending of each Hugging Face Trainer that has left the run."""
 
 
 def attach_training_arguments(module: ModuleType) -> None:
@@ -47,9 +53,12 @@ def attach_hugging_face(module: ModuleType) -> None:
         if any(isinstance(x, DilocoCallback) for x in trainer.callback_handler.callbacks):
             return train(trainer, *args, **kwargs)
         _check_one_model(trainer.model)
+        _endings.pop(trainer, None)
         with DilocoCallback(split_data=splits_data()) as diloco, diloco.added_to(trainer):
             diloco.is_script_unchanged = True
-            return train(trainer, *args, **kwargs)
+            result = train(trainer, *args, **kwargs)
+        _endings[trainer] = diloco.learner.trainer_record.ending
+        return result
 
     without = "learners that save a model to the same folder do not take turns"
     if not has_names(module, ["Trainer._save"], "transformers", without=without):
@@ -68,6 +77,8 @@ def attach_hugging_face(module: ModuleType) -> None:
         output_dir = output_dir and writable_folder(os.fspath(output_dir))
         with _locked(output_dir) if output_dir and is_writer else contextlib.nullcontext():
             save(trainer, output_dir, *args, **kwargs)
+            if trainer in _endings:
+                _endings[trainer].claim(output_dir or trainer.args.output_dir)
 
 
 def attach_lightning(package: ModuleType) -> None:

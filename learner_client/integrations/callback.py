@@ -202,10 +202,7 @@ class LearnerCallback:
         for name, value in {"recover": "peer", **usual}.items():
             if options.get(name) is None and not environ.get(ENV_PREFIX + name.upper(), "").strip():
                 options[name] = value
-        stated = check_fingerprints(options.get("fingerprints") or {})
-        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
-        if hasattr(self.tokenizer, "save_pretrained"):
-            options.setdefault("tokenizer", self.tokenizer)
+        self._add_tokenizer(options)
         learner: Learner | Island
         is_sharded = any(hasattr(x, "device_mesh") for part in parts for x in part.parameters())
         if placement is not None or is_sharded or is_engine(whole) or _has_several_ranks():
@@ -225,6 +222,13 @@ class LearnerCallback:
         self._stages = _stages.setdefault(getattr(parts[0], "module", parts[0]), [])
         self._begin_progress()
 
+    def _add_tokenizer(self, options: dict[str, Any]) -> None:
+        """Adds the trainer's tokenizer to a learner's arguments, unless they state their own."""
+        stated = check_fingerprints(options.get("fingerprints") or {})
+        options["fingerprints"] = tokenizer_fingerprint(self.tokenizer) | stated
+        if hasattr(self.tokenizer, "save_pretrained"):
+            options.setdefault("tokenizer", self.tokenizer)
+
     def _begin_progress(self) -> None:
         run = self.learner.settings
         # Progress is counted in inner steps of a typical learner: H / P per global step.
@@ -232,6 +236,7 @@ class LearnerCallback:
         self._max_steps = math.inf
         self._has_warned_of_limit = False
         self._followers: list[Callable[[float], None]] = []
+        self._has_finished_rounds = False
         is_kept = (
             "data_position" in self._record.options.behaviors or self._stated_stage is not None
         )
@@ -593,13 +598,36 @@ class LearnerCallback:
                 is_complete=is_last,
             )
             self._write_count()
+        self._record.report_steps_left(self._steps_left())
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         # Reading `draining` would declare that the script can tell a stop from the end.
         is_over = learner.finished or learner.status.state is State.DRAINING
         if is_over or is_last:  # Adopt before the trainer's final evaluation and checkpoint.
-            learner.adopt_published()
+            self._adopt_last()
         self._advance()
         return is_over
+
+    def _steps_left(self) -> int | None:
+        if self._max_steps == math.inf:
+            return None
+        done = self.fleet_steps if self._count is None else self._count.step
+        return max(round(self._max_steps - done), 0)
+
+    def _adopt_last(self) -> None:
+        """Writes the published parameters into the model, after the trainer's last step."""
+        if not self._has_finished_rounds and self.learner.status.state is not State.DRAINING:
+            self._has_finished_rounds = True
+            self._record.finish_rounds()
+        self.learner.adopt_published()
+
+    def saved_to(self, folder: str | os.PathLike[str]) -> None:
+        """Declares a folder in which the trainer saves its last weights. Call it after leaving.
+
+        The folder gets a file ``NOT_FINAL.txt`` unless they are the run's final model, and ``diloco
+        run`` names it at the end. Nothing happens before the learner has left, or on other ranks.
+        """
+        if self._learner is not None:
+            self._record.ending.claim(folder)
 
     def _advance(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""

@@ -167,8 +167,11 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         """Adopts the published parameters, unless the Trainer loaded its best model, and leaves."""
         self._end_stage()
         with self.while_joined:
-            if not (args.load_best_model_at_end and state.best_model_checkpoint):
-                self.learner.adopt_published()
+            if args.load_best_model_at_end and state.best_model_checkpoint:
+                self._record.ending.on_changed()
+            else:
+                self._adopt_last()
+        self.saved_to(args.output_dir)
 
     def _tokens_of_step(self, args: TrainingArguments, state: TrainerState) -> int | Tensor:
         before, self._tokens_seen = self._tokens_seen, int(state.num_input_tokens_seen)

@@ -168,7 +168,7 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Writes the published parameters into the module."""
-        self.learner.adopt_published()
+        self._adopt_last()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leaves the run.
@@ -181,6 +181,9 @@ class DilocoCallback(LearnerCallback, Callback):
             raise self._discarded_checkpoint(step)
         self._end_stage()
         self.leave()
+        for checkpoints in trainer.checkpoint_callbacks:
+            if folder := getattr(checkpoints, "dirpath", None):
+                self.saved_to(folder)
         if trainer.received_sigterm:
             raise self._module("utilities.exceptions").SIGTERMException(EXIT_TERMINATED)
 

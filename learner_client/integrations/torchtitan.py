@@ -67,6 +67,8 @@ class FleetTrainer(Trainer):
             self.checkpointer.load = functools.partial(self._island.begin, load)
             super().train()
             self.checkpointer.maybe_wait_for_saving()
+        if (checkpoint := self.config.checkpoint).enable:
+            self._island.saved_to(os.path.join(self.config.dump_folder, checkpoint.folder))
 
     def should_continue_training(self) -> bool:
         """Whether the island is to take another step."""

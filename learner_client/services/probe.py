@@ -23,12 +23,14 @@ class LoopProbe:
     Attributes:
         recorded_rate: a learning rate to report instead of the optimizers'.
         recorded_epochs: passes over the data to report instead of the loaders'.
+        steps_left: those until a trainer's limit, if it has one.
         opening: the first batches of this process, if they are known.
     """
 
     def __init__(self, position: DataPosition, optimizers: Sequence[Optimizer] = ()) -> None:
         self.recorded_rate: float | None = None
         self.recorded_epochs: float | None = None
+        self.steps_left: int | None = None
         self.opening: Opening | None = None
         self._position = position
         self._optimizers = optimizers
@@ -42,9 +44,8 @@ class LoopProbe:
         rate = self._highest_rate() if self.recorded_rate is None else self.recorded_rate
         epochs = self._position.num_passes if self.recorded_epochs is None else self.recorded_epochs
         first = self._position.first_opening
-        return Signals(
-            rate, self.opening, None if first == self.opening else first, loaders, epochs
-        )
+        first = None if first == self.opening else first
+        return Signals(rate, self.opening, first, loaders, epochs, self.steps_left)
 
     def _highest_rate(self) -> float | None:
         """Returns the highest rate of all groups. Reading one on a GPU would wait for that GPU."""

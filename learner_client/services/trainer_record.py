@@ -10,6 +10,7 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.endings import RunProgress
 from learner_client.core.origin import Origin
 from learner_client.core.trainer_count import Count
+from learner_client.services.ending import Ending, finish_rounds
 from learner_client.services.script import Guess, Script
 from learner_client.session import Session, View
 
@@ -30,8 +31,10 @@ class TrainerRecord:
         guesses: those that are on.
         view: returns the session's state.
         call: runs a function on the session, and returns its JSON result on every rank.
+        ending: the verdict on the last weights.
 
     Attributes:
+        ending: as given.
         options: the learner's resolved arguments.
         is_root: whether this is a single process, or rank 0 of an island.
     """
@@ -42,7 +45,9 @@ class TrainerRecord:
         guesses: Sequence[Guess],
         view: Callable[[], View],
         call: Callable[[str, Callable[[Session], Any]], Any],
+        ending: Ending,
     ) -> None:
+        self.ending = ending
         self._script = script
         self._guesses = guesses
         self._view = view
@@ -82,6 +87,16 @@ class TrainerRecord:
     def write(self, count: Count) -> None:
         """Sets the count that the next inner step records."""
         self._script.position.trainer = asdict(count) if self.is_root else {}
+
+    def report_steps_left(self, num_steps: int | None) -> None:
+        """Sets the steps until the trainer's limit, which the next inner step reports."""
+        self._script.probe.steps_left = num_steps
+
+    def finish_rounds(self) -> None:
+        """See `ending.finish_rounds`. All ranks call it, after the trainer's last step."""
+        if not self.options.is_local:
+            with self._script.watchdog.paused():
+                self._call("finish_rounds", finish_rounds)
 
     def guess(self, kind: type[G]) -> G | None:
         """Returns a guess, or None if it is off."""

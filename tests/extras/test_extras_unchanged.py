@@ -13,6 +13,7 @@ import transformers
 from learner_client import Reason, UsageError
 from learner_client.integrations import attaching
 from learner_client.integrations.unchanged import own_folder
+from learner_client.services.saved_model import MARK_FILE
 from tests.extras.running import pythons
 from tests.extras.trainers import hf_trainer
 
@@ -39,6 +40,7 @@ def test_a_trainer_gets_the_callback_only_while_it_trains_one_model(serve, tmp_p
     assert len(first.get_train_dataloader().dataset) == 48
     first.save_model(tmp_path / "final")
     assert (tmp_path / "final/model.safetensors").exists()
+    assert (tmp_path / "final" / MARK_FILE).exists(), "the other learner has yet to train"
     with pytest.raises(UsageError) as caught:
         second.train()
     assert caught.value.reason is Reason.CONFIG_CONFLICT

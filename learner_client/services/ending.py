@@ -1,0 +1,124 @@
+"""Finds out whether a script ends with the run's final model, and says so."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from decoupled_diloco.values.versions import Version
+from learner_client.options import LearnerOptions
+from learner_client.services.saved_model import MARK_FILE, RECORD_SUFFIX, Finality, SavedModel
+from learner_client.session import Session
+from learner_client.state.view import count_not_final
+
+_LOG: Final = logging.getLogger("learner_client")
+
+
+class Ending:
+    """The verdict on a learner's last weights. In an island, only that of rank 0 does anything.
+
+    Args:
+        options: the learner's resolved arguments.
+    """
+
+    def __init__(self, options: LearnerOptions) -> None:
+        self._options = options
+        self._adopted: dict[int, Version] | None = None
+        self._saved: SavedModel | None = None
+        self._has_left = False
+
+    def on_adopted(self, session: Session) -> None:
+        """Notes that the model holds the published parameters."""
+        self._adopted = session.exchange.core.versions
+
+    def on_changed(self) -> None:
+        """Notes that the model has left the published parameters, as by a step."""
+        self._adopted = None
+
+    def on_left(self, session: Session, *, has_script_ended: bool) -> None:
+        """Gives the verdict once, after the learner has left."""
+        if self._has_left or self._options.is_local or not session.exchange.bases:
+            return
+        self._has_left = True
+        versions = (self._adopted or session.exchange.core.versions).values()
+        term, global_step = max((x.term, x.global_step) for x in versions)
+        self._saved = saved = SavedModel(
+            learner_id=str(self._options.learner_id),
+            finality=self._judge(session),
+            term=term,
+            global_step=global_step,
+        )
+        self._record(saved)
+        is_ambiguous = has_script_ended and not session.view.finished
+        # Under `async with`, the leave is still on its way, and many learners share the output.
+        is_known = session.exchange.farewell is not None or self._adopted is not None
+        if is_ambiguous and is_known and _LOG.getEffectiveLevel() == logging.WARNING:
+            # The sites end with different models, so a script without a log needs this line too.
+            sys.stderr.write(f"{saved.describe()}\n")
+        else:
+            _LOG.info(saved.describe())
+
+    def claim(self, folder: str | os.PathLike[str]) -> None:
+        """Declares that a folder holds the last weights, and marks it unless they are final.
+
+        It does nothing before the learner has left, or if the folder is not on this machine.
+        """
+        if self._saved is None or not os.path.isdir(folder):
+            return
+        path = Path(os.path.abspath(folder))
+        is_new = str(path) not in self._saved.folders
+        folders = self._saved.folders | {str(path): time.time()}
+        self._saved = saved = replace(self._saved, folders=folders)
+        saved.mark(path)
+        self._record(saved)
+        if is_new and saved.finality is not Finality.FINAL:
+            _LOG.warning("%s may not hold the run's final model; see its %s", path, MARK_FILE)
+
+    def _judge(self, session: Session) -> Finality:
+        if self._adopted is None:
+            return Finality.OWN
+        held = [version.global_step for _, version in sorted(self._adopted.items())]
+        if session.view.finished:
+            is_current = self._adopted == session.exchange.core.versions
+            is_final = is_current and not count_not_final(session.exchange)
+            return Finality.FINAL if is_final else Finality.BEHIND
+        farewell = session.exchange.farewell
+        if farewell is None:
+            return Finality.OPEN
+        if list(farewell.clock.known_global_steps) != held:
+            return Finality.BEHIND
+        is_last = farewell.HasField("num_unfinished") and not farewell.num_unfinished
+        may_commit = session.exchange.pushed_global_step > max(held)
+        is_over = is_last and not may_commit and not session.view.settings.has_end
+        return Finality.FINAL if is_over else Finality.OPEN
+
+    def _record(self, saved: SavedModel) -> None:
+        journal = self._options.journal
+        if isinstance(journal, str | Path) and os.path.isfile(journal):
+            saved.write(Path(journal).with_suffix(RECORD_SUFFIX))
+
+
+def finish_rounds(session: Session) -> None:
+    """Stops pushing, and waits for the rounds that have this learner's pushes.
+
+    In a run without a length, one of them may be the last. With a higher quorum, such a round may
+    wait for a learner that has ended, and never commit.
+    """
+    run, exchange = session.view.settings, session.exchange
+    if run.has_end or run.quorum > 1 or not exchange.connection.online:
+        return
+    session.discard_progress()
+    global_step = exchange.pushed_global_step
+    is_behind = session.view.global_step < global_step
+    if is_behind and not session.wait_synced(run.push_timeout_s, global_step):
+        _LOG.warning(
+            "global step %d has this learner's work, but did not arrive within %g s, so the "
+            "trainer ends without it",
+            global_step,
+            run.push_timeout_s,
+        )

@@ -1,0 +1,102 @@
+"""The model with which a learner has ended, and the marks in folders that hold no final one.
+
+The learner writes this record beside its journal, where ``diloco run`` reads it after the run.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, Self
+
+from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.storage.files import storage_errors, write_file
+
+_LOG: Final = logging.getLogger("learner_client")
+
+MARK_FILE: Final = "NOT_FINAL.txt"
+RECORD_SUFFIX: Final = ".model.json"
+EXPORT_ADVICE: Final = "`diloco export` writes the run's model"
+
+
+class Finality(StrEnum):
+    """How a learner's weights relate to the run's model, as far as it knew when it left."""
+
+    FINAL = "final"
+    """They are the published ones, and no learner trains on."""
+    OPEN = "open"
+    """They were the newest published ones, but the run may go on."""
+    BEHIND = "behind"
+    """They are published ones that lack an update."""
+    OWN = "own"
+    """They are not the published ones."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedModel:
+    """The weights that a script held at its end.
+
+    Attributes:
+        learner_id: its learner.
+        finality: their relation to the run's model.
+        term: that of their newest update.
+        global_step: likewise.
+        folders: the absolute paths in which its trainer saves, each with the unix time at which
+            it last did. Learners may share one.
+    """
+
+    learner_id: str
+    finality: Finality
+    term: int
+    global_step: int
+    folders: dict[str, float] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, path: Path) -> Self | None:
+        """Returns the record in a file; None if it cannot be read."""
+        try:
+            values = json.loads(path.read_bytes())
+            return cls(
+                learner_id=str(values["learner_id"]),
+                finality=Finality(values["finality"]),
+                term=int(values["term"]),
+                global_step=int(values["global_step"]),
+                folders={name: float(x) for name, x in values["folders"].items()},
+            )
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            _LOG.warning("%s cannot be read: %r", path, error)
+            return None
+
+    def write(self, path: Path) -> None:
+        """Replaces the record in a file. A failure is logged."""
+        try:
+            write_file(path, json.dumps(asdict(self)) + "\n")
+        except DilocoError as error:
+            _LOG.warning("%s; `diloco run` cannot tell whether this model is final", error.message)
+
+    def describe(self) -> str:
+        """Returns a sentence on whether this is the run's model."""
+        model = f"{self.learner_id} has ended with the model of global step {self.global_step}"
+        return {
+            Finality.FINAL: f"{model}, which is the run's final model",
+            Finality.OPEN: f"{model}, but the run may go on without it. The final model is that "
+            f"of the learner that ends at the highest global step; {EXPORT_ADVICE}",
+            Finality.BEHIND: f"{model}, which lacks later updates and is not the run's final "
+            f"model; {EXPORT_ADVICE}",
+            Finality.OWN: f"{self.learner_id} has ended with weights of its own, which are not the "
+            f"run's final model; {EXPORT_ADVICE}",
+        }[self.finality]
+
+    def mark(self, folder: Path) -> None:
+        """Adds the mark to a folder, or removes it if this model is final. A failure is logged."""
+        try:
+            if self.finality is not Finality.FINAL:
+                write_file(folder / MARK_FILE, f"{self.describe()}.\n")
+            elif (folder / MARK_FILE).exists():
+                with storage_errors(folder / MARK_FILE, "removing"):
+                    (folder / MARK_FILE).unlink(missing_ok=True)
+        except DilocoError as error:
+            _LOG.warning("%s; %s", error.message, self.describe())
