@@ -29,6 +29,7 @@ from diloco_fleet.admin.snapshots import FinalSnapshot
 from diloco_fleet.admin.status import StatusPoller
 from diloco_fleet.local.command_argument import TakesCommand, TakesFiles
 from diloco_fleet.local.corpus_options import refuse_on_resume
+from diloco_fleet.local.final_model import name_final_model
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
@@ -347,6 +348,9 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         has_figures = newest is not None or not resolved.command
         if outcome.name != "killed" and has_figures:
             finish(files, screen, outcome.name)
+        if newest is not None and resolved.command and outcome.exit_code == EXIT_OK:
+            for line in name_final_model(files, newest):
+                screen.show(line)
     for line in describe_log_tail(outcome):
         screen.show(line)
     if outcome.error is not None:

@@ -279,6 +279,10 @@ class Exchange:
         if not self.synced.done():
             self.synced.set_exception(error)
 
+    def on_left(self, response: LeaveResponse) -> None:
+        """Records the leader's response to the leave."""
+        self.farewell = response
+
     def on_worker_ended(self) -> None:
         """Fails any wait for the initial parameters, because the background work has ended."""
         if not self.synced.done():

@@ -484,7 +484,7 @@ class Worker:
             )
             with contextlib.suppress(DilocoError, TimeoutError):
                 async with self._runtime.limit(_LEAVE_S):
-                    self._exchange.farewell = await link.transport.leave(request)
+                    self._exchange.on_left(await link.transport.leave(request))
         self._exchange.on_event(Event.LEAVE, "left", self._stop_reason)
 
 

@@ -28,11 +28,13 @@ from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
+from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.length import RunLength
+from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
 from synchronizer_server.leader.data_leases import settings_for_learners
@@ -102,6 +104,7 @@ class JoinHandler:
         self._frozen: FrozenWeights | None = None
         self._fingerprints = Fingerprints(None)
         self._granted: OrderedDict[tuple[str, str], Incarnation] = OrderedDict()
+        self._ended: dict[str, Incarnation] = {}
         self.labels: dict[str, dict[str, str]] = {}
         self.releases: dict[str, str] = {}
 
@@ -155,6 +158,8 @@ class JoinHandler:
         for warning in request.warnings:
             reason = reason_of(warning.reason)
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
+        if request.reason == SCRIPT_ENDED:
+            self._ended[request.learner_id] = incarnation
         if request.failed_on:
             self._engine.handle(
                 ev.DataFailed(
@@ -181,7 +186,18 @@ class JoinHandler:
                 request.learner_id,
                 error,
             )
-        return pb.LeaveResponse(clock=self._engine.clock_message())
+        return pb.LeaveResponse(
+            clock=self._engine.clock_message(), num_unfinished=self._count_unfinished()
+        )
+
+    def _count_unfinished(self) -> int:
+        """Counts the learners that may train on. One that was killed or stopped may restart."""
+        state = self._engine.core.state
+        num_finished = sum(
+            x.state is LearnerState.DRAINED or self._ended.get(x.learner_id) == x.incarnation
+            for x in state.roster
+        )
+        return max(len(state.roster), state.settings.num_learners) - num_finished
 
     def _needs_new_incarnation(self, learner_id: str, incarnation: Incarnation) -> bool:
         """Whether a repeated join needs a new incarnation; see `join`.

@@ -47,7 +47,7 @@ def status_message(
         total_global_steps=state.settings.total_global_steps,
         total_tokens=state.settings.total_tokens,
         num_tokens=state.num_tokens,
-        seconds_left=state.length.seconds_left(state.num_tokens, now),
+        seconds_left=_seconds_left(engine, now),
         quorum=state.quorum,
         waits=[
             pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
@@ -83,6 +83,13 @@ def status_message(
         sites=_sites(engine),
         curves=engine.curves.sketch(),
     )
+
+
+def _seconds_left(engine: Engine, now: float) -> float | None:
+    state = engine.core.state
+    if state.settings.has_end:
+        return state.length.seconds_left(state.num_tokens, now)
+    return engine.health.seconds_to_limits()
 
 
 def _pace(pace: Pace) -> pb.PaceStatus:

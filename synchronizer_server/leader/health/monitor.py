@@ -56,6 +56,7 @@ class HealthMonitor:
         self.peers = PeerMonitor(self._state, self._warnings, handle)
         self._journal = deps.journal
         self._diverged: set[str] = set()
+        self._steps_left: dict[str, int | None] = {}
         self._faults: deque[tuple[int, str]] = deque(maxlen=_MAX_NAMED_FAULTS)
         self._absent_since: dict[str, int] = {}
         self._spike: Spike | None = None
@@ -73,10 +74,21 @@ class HealthMonitor:
         self._mistakes.on_tokens(name, event.num_steps, event.num_tokens)
         if signals is not None:
             self._mistakes.on_step(learner, signals)
+            self._steps_left[name] = signals.steps_left if signals.HasField("steps_left") else None
         if event.loss is not None:
             self._losses.observe(name, event.loss)
         self._report_divergence(name)
         self.peers.on_step(learner)
+
+    def seconds_to_limits(self) -> float | None:
+        """Returns the time until all live trainers are at their limits; None if one states none."""
+        times = []
+        for learner in self._state.roster.live():
+            num_steps = self._steps_left.get(learner.learner_id)
+            if num_steps is None or learner.step_s is None:
+                return None
+            times.append(num_steps * learner.step_s)
+        return max(times, default=None)
 
     def on_heartbeat(self, event: ev.Heard, idle_s: float, *, is_paused: bool) -> None:
         """Takes a heartbeat that the core has just handled; see `StallDetector.on_heartbeat`."""
