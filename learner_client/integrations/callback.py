@@ -482,10 +482,7 @@ class LearnerCallback:
         self._count = count = self._record.decide(lambda: self._decide(start))
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
-            if not can_go_back:
-                raise self._discarded_checkpoint(own.step)
-            rewind(schedulers)
-            self._report_going_back(own.step, count.step)
+            self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
         self._max_steps = own.limit or math.inf
         self._begin_schedule(is_own=self._has_own_schedule or count.has_own_schedule)
         return count
@@ -541,7 +538,13 @@ class LearnerCallback:
             "or move the checkpoint away",
         )
 
-    def _report_going_back(self, own_step: int, step: int) -> None:
+    def _go_back(
+        self, own_step: int, step: int, schedulers: Sequence[LRScheduler], *, is_able: bool
+    ) -> None:
+        """Takes the schedulers back from the trainer's checkpoint, and says so."""
+        if not is_able:
+            raise self._discarded_checkpoint(own_step)
+        rewind(schedulers)
         went_back = (
             f"the run was restored from a snapshot, so the trainer continues at step {step:,} and "
             f"not at its checkpoint's {own_step:,}"
