@@ -10,7 +10,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.curves import MAX_EVALUATIONS, MAX_NAMES, Curves, Point
-from tests.support.synchronizer.access_kit import as_, by_agent
+from tests.support.synchronizer.access_kit import as_, by_agent, seeded
 from tests.support.synchronizer.fake_learner import make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import Lineage, Standby, hello, leading, raw_stream
 
@@ -56,7 +56,7 @@ async def test_a_standby_of_an_earlier_release_is_sent_no_curves():
 
 async def test_only_evaluators_and_operators_record_and_only_for_published_copies():
     async with serving(settings=ALONE, identify=by_agent) as fleet:
-        fleet.engine.core.state.seeded = True
+        await seeded(fleet, "learner/a", "a")
         for caller in ("viewer/dashboard", "learner/evaluator"):
             error = await refusal(record(as_(fleet, caller), 0, loss=1))
             assert error.reason is Reason.PERMISSION_DENIED
