@@ -13,6 +13,7 @@ from typing import Any
 
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
+from decoupled_diloco.values.curves import Curve
 from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.lineage import (
@@ -88,6 +89,7 @@ class Report:
         training_loss_first: see `training_losses`; None for the shipped trainer.
         training_loss_last: likewise.
         export_command: writes the model of a run that has no evaluator; empty for other runs.
+        evaluations: the curves of a user's evaluator, by title.
         given_up: processes that failed and were not started again.
         warnings: see ``run_warnings.run_warnings``.
         num_fragments: fragments of the layout, P. A small model has fewer than are set.
@@ -131,6 +133,7 @@ class Report:
     training_loss_first: float | None = None
     training_loss_last: float | None = None
     export_command: str = ""
+    evaluations: Mapping[str, Curve] = field(default_factory=dict)
     given_up: tuple[str, ...] = ()
     warnings: tuple[RunWarning, ...] = ()
     num_fragments: int | None = None

@@ -12,6 +12,7 @@ from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.telemetry.stepping import GAP_FACTOR
 from decoupled_diloco.telemetry.summary import MAX_GAPS
 from decoupled_diloco.text import printable
+from diloco_fleet.report.curves import PLOT, curve_figures
 from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.markdown import code_span, escaped
@@ -93,7 +94,10 @@ def markdown(report: Report) -> str:
     parts = [
         f"# Run {escaped(report.run_id)}\n\nOutcome: {escaped(report.outcome)}.\n",
         _problems(report),
-        markdown_table(("figure", "value"), [(k, escaped(v)) for k, v in _figures(report)]),
+        markdown_table(
+            ("figure", "value"), [(escaped(k), escaped(v)) for k, v in _figures(report)]
+        ),
+        f"![Curves]({PLOT})\n" if report.evaluations else "",
         "![Losses](loss.png)\n",
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
         _contributions(report),
@@ -121,6 +125,7 @@ def summary_lines(report: Report) -> list[str]:
 def _figures(report: Report) -> list[tuple[str, str]]:
     overhead, accuracy = report.step_overhead, report.evaluation_accuracy
     return [
+        *curve_figures(report.evaluations),
         *_losses(report),
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
         ("tokens", f"{report.tokens:,}"),

@@ -6,8 +6,9 @@ import dataclasses
 import shlex
 from typing import Final
 
-from decoupled_diloco.errors import UsageError
+from decoupled_diloco.errors import DilocoError, UsageError
 from diloco_fleet.local.settings import COMMAND_ONLY, TRAINER_ONLY, Resolved, resolve_resumed
+from diloco_fleet.report.curves import curve_files, named, read_curves, write_curves
 from diloco_fleet.report.figures import Report, compute_report, training_losses
 from diloco_fleet.report.plots import draw_learning_rates, plot_losses, save_figure
 from diloco_fleet.report.records import RunMetrics, read_metrics
@@ -53,12 +54,24 @@ def make_report(files: RunFiles) -> Report:
                 ["diloco", "export", str(files.root), "--out", str(files.model)]
             ),
         )
+        report = _with_evaluations(report, files)
     write_report(files, report)
     title = f"run {run.run_id}"
     plot_losses(metrics, files.root / "loss.png", title=title)
     if report.has_learning_rates:
         save_figure(draw_learning_rates(metrics, title), files.root / "learning_rate.png")
     return report
+
+
+def _with_evaluations(report: Report, files: RunFiles) -> Report:
+    """Adds and plots what a user's evaluator has recorded, which is in no journal."""
+    try:
+        curves = read_curves(curve_files(files.root))
+    except DilocoError as error:
+        return dataclasses.replace(report, problems=(*report.problems, error.message))
+    if curves.evaluations:
+        write_curves(curves, files.root)
+    return dataclasses.replace(report, evaluations=named(dataclasses.replace(curves, losses=())))
 
 
 def settings_of_run(resolved: Resolved) -> dict[str, dict[str, object]]:

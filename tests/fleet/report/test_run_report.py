@@ -310,6 +310,7 @@ def test_report_files_and_picture(tmp_path: Path) -> None:
     wanted = [
         "evaluation_loss_before",
         "evaluation_loss_after",
+        "evaluations",
         "tokens",
         "rounds",
         "rounds_lost",
