@@ -304,6 +304,7 @@ def _begin_term(engine: Engine, store: RoundStore, loaded: Loaded | None) -> Non
     store.begin_term(term, _first_record(record, term))
     went_back = _last_restore(loaded)
     engine.positions.load(went_back.term if went_back else 0)
+    engine.curves.load(went_back)
     journal.write("start", term=term, global_step=record.global_step, restored=True)
     logger.info("resuming at global step %d, term %d", record.global_step, term)
 
@@ -315,6 +316,7 @@ async def _open_term(engine: Engine, resources: Resources, loaded: Loaded | None
     _start(engine, store, loaded)
     await engine.buffers.load()
     engine.positions.save_soon()
+    engine.curves.save_soon()
 
 
 def _start(engine: Engine, store: RoundStore, loaded: Loaded | None) -> None:

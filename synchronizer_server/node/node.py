@@ -274,6 +274,7 @@ class Node:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(engine.complete.wait(), self._settings.drain_s)
             await engine.positions.flush(self._settings.drain_s)
+            await engine.curves.flush(self._settings.drain_s)
         self.ended_at = engine.core.state.committed
         engine.deps.journal.write("stop", global_step=self.ended_at, leads=leads)
         close_error = engine.close_error if leads else self.not_leading()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 import torch
@@ -13,13 +14,19 @@ from torch import nn
 
 from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.rpc.channel import add_port
+from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.local.plan import free_ports
 from learner_client import Evaluator, Learner, load_published
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.published import following
 from learner_client.train.evaluate_command import run_beside
+from synchronizer_server.node.restore import restore_snapshot
+from synchronizer_server.store import DiskStore
 from tests.support.learner import island_cases
 from tests.support.learner.island_ranks import Job
 from tests.support.learner.published_kit import bits, synchronizer
+from tests.support.synchronizer import fake_learner
 
 
 def new_model(seed=0):
@@ -165,3 +172,56 @@ def test_a_stopped_container_waits_for_the_last_evaluation(tmp_path):
 
     assert run_beside(EvaluatorSettings(evaluate_command=f"sh -c '{script}'"), stop, export) == 143
     assert done.exists()
+
+
+def test_the_curves_and_the_loop_survive_a_restart_and_a_restore(tmp_path, monkeypatch, caplog):
+    address = f"127.0.0.1:{free_ports(0)[0]}"
+    monkeypatch.setattr(
+        fake_learner, "add_port", lambda x, _, *a, **k: add_port(x, address, *a, **k)
+    )
+
+    @contextmanager
+    def term(**settings):
+        with closing(DiskStore(tmp_path, "run")) as store, hub(store, **settings) as fleet:
+            yield fleet
+
+    def newest(fleet):
+        while (copy := next(copies)).global_step != fleet.committed:
+            pass
+        return copy
+
+    with (
+        Evaluator(new_model(), address=address, every=1) as evaluator,
+        ThreadPoolExecutor() as pool,
+    ):
+        copies = iter(evaluator)
+        with term() as fleet:
+            train(fleet, 3)
+            (first := newest(fleet)).record(loss=1)
+            training = pool.submit(train, fleet, first.global_step + 9)
+            name = fleet.wait(take_snapshot(fleet))
+            training.result()
+            second = newest(fleet)
+        recording = pool.submit(second.record, loss=2)  # It waits for the next leader.
+        with term() as fleet:
+            recording.result(60)
+            kept = fleet.engine.curves.current
+            assert steps(kept.evaluations["loss"]) == [first.global_step, second.global_step]
+            assert steps(kept.losses)[: first.global_step] == [*range(1, first.global_step + 1)]
+        (tmp_path / "group-000/curves.json").unlink()  # The snapshot has its own.
+        with closing(DiskStore(tmp_path, "run")) as store:
+            restore_snapshot(store, name)
+        with term(total_global_steps=second.global_step + 3) as fleet:
+            train(fleet)
+            second.record(loss=3)
+            assert "the run has abandoned global step" in caplog.text
+            newest(fleet).record(loss=4)
+            assert not list(copies)
+            kept = fleet.engine.curves.current
+    assert [point.value for point in kept.evaluations["loss"]] == [1, 4]
+    assert steps(kept.losses) == list(range(1, second.global_step + 4))
+
+
+async def take_snapshot(fleet):
+    response = await fleet.admin.TakeSnapshot(admin_pb2.TakeSnapshotRequest(request_id="1"))
+    return response.snapshot_id
