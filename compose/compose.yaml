@@ -261,16 +261,25 @@ services:
     networks: [dc-b]
     labels: {org.decoupled-diloco.role: relay, org.decoupled-diloco.datacenter: b}
 
-  # Evaluates the published copy periodically and writes the model at the end of the run. It only
-  # writes the model of a LEARNER_COMMAND.
+  # Evaluates the published copy periodically and writes the model at the end of the run. The
+  # model of a LEARNER_COMMAND is evaluated by EVALUATE_COMMAND.
   evaluator:
-    <<: *trainer
+    <<: *hardened
+    image: ${LEARNER_IMAGE:-decoupled-diloco/learner:${IMAGE_TAG:-dev}}
+    user: "10001:10001"
+    entrypoint: [diloco-learner]
+    tmpfs: ["/tmp:exec"]
+    shm_size: 1gb
     command:
       - evaluate
       - --address=synchronizer:50051,standby:50051
       - --run-dir=/var/lib/diloco/run
       - --every=${EVALUATE_EVERY:-50}
-    environment: *dials
+    environment:
+      <<: *dials
+      DILOCO_EVALUATE_COMMAND: ${EVALUATE_COMMAND:-}
+      USER: diloco
+      HOME: /tmp
     restart: on-failure
     # It writes the model before it stops.
     stop_grace_period: 60s

@@ -27,12 +27,12 @@ NAMES: Final[dict[str, tuple[str, ...]]] = {
     ),
     "fleet": (
         "automatic", "checkpoint_every_s", "checkpoints", "command", "corpus_format", "data",
-        "data_cache_mb", "data_weights", "device", "directory", "drain_s", "evaluate_every",
-        "fail_if_ended_early", "finish_s", "gpus_per_learner", "held_out_data", "integration",
-        "max_bad_fraction", "max_restarts", "merge_threads", "owners", "pace", "port", "recover",
-        "redis", "restart", "restart_wait_s", "shards", "sites", "slow_learner", "snapshots",
-        "standby", "step_timeout_s", "stop_timeout_s", "tape", "text_field", "token_dtype",
-        "tracker",
+        "data_cache_mb", "data_weights", "device", "directory", "drain_s", "evaluate_command",
+        "evaluate_every", "fail_if_ended_early", "finish_s", "gpus_per_learner", "held_out_data",
+        "integration", "max_bad_fraction", "max_restarts", "merge_threads", "owners", "pace",
+        "port", "recover", "redis", "restart", "restart_wait_s", "shards", "sites", "slow_learner",
+        "snapshots", "standby", "step_timeout_s", "stop_timeout_s", "tape", "text_field",
+        "token_dtype", "tracker",
     ),
     "synchronizer": (
         "address", "advertise", "checkpoint_every", "denied_file", "drain_s", "durability",

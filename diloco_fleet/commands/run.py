@@ -321,6 +321,7 @@ def _run(files: RunFiles, resolved: Resolved, plan: Plan) -> int:
         shards=plan.shards,
         relays=plan.relays,
         evaluator=plan.evaluator,
+        evaluate_command=plan.evaluate_command,
         learners=plan.learners,
         policy=RestartPolicy(
             restart=Restart(fleet.restart),

@@ -32,6 +32,7 @@ from diloco_fleet.local.user_command import (
     num_ranks,
 )
 from diloco_fleet.run_files import EVALUATOR, SYNCHRONIZER, RunFiles, relay_name, shard_name
+from learner_client.config.command_line import split_command
 from learner_client.config.settings import PassedSettings
 from learner_client.integrations.trackers import check_trackers
 from learner_client.launcher.environment import command_variables, setting_variables
@@ -54,6 +55,7 @@ class Plan:
         addresses: host:port of each synchronizer.
         synchronizers: the synchronizer processes.
         evaluator: the evaluator process; None if the learners run a user's command.
+        evaluate_command: the user's evaluation script; None without one.
         learners: the learner processes, by index.
         shards: the shard processes of each synchronizer, by its name; none with ``--shards 1``.
         relays: the relay process of each site.
@@ -64,6 +66,7 @@ class Plan:
     addresses: tuple[str, ...]
     synchronizers: tuple[ProcessSpec, ...]
     evaluator: ProcessSpec | None
+    evaluate_command: ProcessSpec | None = None
     learners: tuple[ProcessSpec, ...]
     shards: Mapping[str, tuple[ProcessSpec, ...]] = field(default_factory=dict)
     relays: tuple[ProcessSpec, ...] = ()
@@ -219,6 +222,21 @@ class _Planner:
             *("--device", _devices(self.resolved)[0]),
         )
 
+    def evaluate_command(self, address: str, environ: Mapping[str, str]) -> ProcessSpec | None:
+        """The user's evaluation script, which sees all GPUs unless the fleet uses none."""
+        fleet = self.resolved.fleet.value
+        if not (command := split_command(fleet.evaluate_command)):
+            return None
+        variables = {
+            **inherited_variables(environ, 0),
+            **setting_variables({"address": address, "every": fleet.evaluate_every}),
+            **({"CUDA_VISIBLE_DEVICES": ""} if fleet.device == "cpu" else {}),
+            **TORCHRUN_VARIABLES,
+            "PWD": str(fleet.directory),
+        }
+        spec = self.process(EVALUATOR, command, **variables)
+        return dataclasses.replace(spec, directory=fleet.directory, has_descendants=True)
+
     def commands(
         self, address: str, environ: Mapping[str, str], ports: Sequence[int]
     ) -> tuple[ProcessSpec, ...]:
@@ -327,6 +345,7 @@ def make_plan(
         addresses=addresses,
         synchronizers=synchronizers,
         evaluator=evaluator,
+        evaluate_command=planner.evaluate_command(address, environ),
         learners=learners,
         shards={x.name: planner.shards(i, shards[i]) for i, x in enumerate(synchronizers)},
         relays=planner.relays(address, relay_ports),

@@ -57,7 +57,7 @@ from learner_client.train.settings import TrainSettings
 from learner_client.train.sources.summary import MAX_BAD_FRACTION
 from synchronizer_server.settings import ServerSettings
 
-COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory")
+COMMAND_ONLY: Final = ("integration", "gpus_per_learner", "directory", "evaluate_command")
 """Settings of the fleet that describe a user's command."""
 
 _EXIT_S: Final = 5.0
@@ -77,6 +77,11 @@ class FleetSettings(LauncherSettings):
     )
     directory: Path | None = setting(
         None, "working directory of the command; unset uses the directory in which the run began"
+    )
+    evaluate_command: str = setting(
+        "",
+        'your script that evaluates the shared model, such as "python evaluate.py"; see Evaluator',
+        Group.COMMAND,
     )
     gpus_per_learner: int = setting(
         0,
@@ -615,6 +620,8 @@ def _refuse_trainer_settings(fleet: Loaded[FleetSettings], sources: _Sources) ->
     defaults = FleetSettings()
     for name in TRAINER_ONLY:
         origin = fleet.origins[name]
+        if name == "evaluate_every" and fleet.value.evaluate_command:
+            continue
         # The file of a resumed run repeats every default.
         if origin in {"flag", "env"} or getattr(fleet.value, name) != getattr(defaults, name):
             given.append(_source(name, origin, "fleet"))

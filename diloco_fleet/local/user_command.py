@@ -16,6 +16,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.rpc.channel import parse_address
 from diloco_fleet.local.settings import FleetSettings, foreign_variables
 from diloco_fleet.run_files import RunFiles
+from learner_client.config.command_line import split_command
 
 _VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 _METRICS_ADDRESS: Final = f"{ENV_PREFIX}METRICS_ADDRESS"
@@ -60,8 +61,18 @@ def check_command(fleet: FleetSettings, environ: Mapping[str, str]) -> None:
             f"the command's working directory {directory} does not exist; repeat the command "
             f"from where it should run: -- {shlex.join(fleet.command)}",
         )
-    path = str(directory / program) if os.sep in program else program
-    if shutil.which(path, path=environ.get("PATH", os.defpath)):
+
+    def is_found(name: str) -> bool:
+        path = str(directory / name) if os.sep in name else name
+        return bool(shutil.which(path, path=environ.get("PATH", os.defpath)))
+
+    if (evaluates := split_command(fleet.evaluate_command)) and not is_found(evaluates[0]):
+        raise UsageError(
+            Reason.CONFIG_INVALID,
+            f"evaluate_command {evaluates[0]!r} is not found or not executable; name a program "
+            'that is on PATH, as in: --evaluate-command "python evaluate.py"',
+        )
+    if is_found(program):
         return
     if " " in program:
         remedy = "give the program and its arguments as separate words, without quotes around all"

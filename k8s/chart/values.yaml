@@ -139,6 +139,8 @@ relay:
 # Writes the model into its claim when the run ends. It also evaluates the shipped trainer's model.
 evaluator:
   enabled: true
+  # Your script that evaluates your own model, written like `command`. Size `resources` for it.
+  command: []
   storage: 5Gi
   # A folder in object storage that also receives the model, such as s3://bucket/model.
   uploadTo: ""

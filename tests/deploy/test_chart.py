@@ -89,6 +89,12 @@ def test_a_release_passes_the_checks_of_the_manifests(case):
             assert {x for x in environment(container) if x.startswith("DILOCO_")} <= known
 
 
+def test_the_evaluator_gets_its_command_as_one_line():
+    resources = render(**COMMAND, evaluator={"command": ["python", "my evaluation.py"]})
+    (evaluator,) = containers(resources, "evaluator")
+    assert environment(evaluator)["DILOCO_EVALUATE_COMMAND"] == "python 'my evaluation.py'"
+
+
 def without_chaos(resources):
     """Drops the policies' exception for partitions, which is a component for the overlays."""
     for policy in of_kind(resources, "NetworkPolicy"):

@@ -12,6 +12,9 @@ env:
   - {name: DILOCO_RUN_DIR, value: /var/lib/diloco/run}
   - {name: DILOCO_EVERY, value: "50"}
   - {name: OMP_NUM_THREADS, value: "1"}
+  {{- with include "diloco.command" (dict "Values" .Values.evaluator) }}
+  - {name: DILOCO_EVALUATE_COMMAND, value: {{ toJson . }}}
+  {{- end }}
   {{- with .Values.evaluator.uploadTo }}
   - {name: DILOCO_UPLOAD_TO, value: {{ quote . }}}
   {{- end }}

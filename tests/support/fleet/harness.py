@@ -169,7 +169,7 @@ class Fleet(FleetView):
         self._variables = faults.environment() if faults else {}
         if older:
             self._variables |= lower_versions(folder / "older", older, os.environ)
-        arguments = (*arguments, "--standby") if standby else arguments
+        arguments = ("--standby", *arguments) if standby else arguments
         self._process = self._run("--config", str(self._config), *arguments)
 
     def start(self, *arguments: str) -> None:
