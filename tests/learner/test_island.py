@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.marking import Site
 from benchmarks.harness.polling import until, wait_for
+from benchmarks.harness.synchronizer import Synchronizer
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters
@@ -131,6 +134,24 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
             assert (push.header.local_step, push.header.num_steps) == (2, 1)
             assert push.vector.any()
             assert torch.equal(push.vector, base - kept)
+
+
+@pytest.mark.release
+def test_an_island_that_is_three_times_slower_gets_its_work_into_the_model_once(job, tmp_path):
+    """Its four ranks outweigh the other site, so a step that was merged twice would exceed 1."""
+    job.run(forget_groups)  # The ranks are up before the run begins.
+    flags = (
+        "--recipe=fast", "--total-global-steps=120", "--codec-up=fp32", "--codec-down=fp32",
+        "--outer-optimizer=sgd", "--outer-learning-rate=1", "--merge=average",
+    )  # fmt: skip
+    with contextlib.ExitStack() as stack:
+        address, site = Synchronizer(stack, tmp_path, 2, *flags).address, Site("fast", 0.2)
+        training = stack.enter_context(ThreadPoolExecutor()).submit(site.train, address)
+        stack.callback(site.is_lost.set)
+        moves = torch.tensor(agreed(job.run(cases.mark_samples, address, 0.6)))
+        training.result(PATIENCE_S)
+    assert (moves > 1e-4).float().mean() > 0.75
+    assert 0.5 < moves.median() <= moves.max() < 1.0001
 
 
 def test_shards_travel_only_for_a_pull_and_replaced_copies_are_dropped(job):

@@ -14,8 +14,11 @@ from diloco_fleet.planning import exact, skipping
 from diloco_fleet.planning.baselines import BASELINES, all_reduce_s
 from diloco_fleet.planning.model import FleetModel
 from diloco_fleet.planning.simulate import ScaleOutcome, simulate
+from diloco_fleet.replay.script import Copy, script_of
 from learner_client.state import exchange
 from synchronizer_server.node import assembly
+from synchronizer_server.tape.reader import Tape
+from synchronizer_server.tape.synthetic import SyntheticTape
 from tests.support.tiers import for_release
 
 CALM = FleetModel(mtbi=math.inf, duration=400.0, params=1e9)
@@ -71,6 +74,19 @@ def test_skipping_counts_kept_steps_as_the_exact_mode_does() -> None:
             assert outcome == simulate(*fleet, mode="exact"), fleet
             num_skipped += 1
     assert num_skipped >= 10
+
+
+def test_tape_can_push_kept_steps_from_the_boundary_that_kept_them(tmp_path) -> None:
+    """A much slower learner copies a fragment again right after its update."""
+    run = RunSettings(recipe="fast", num_learners=3, num_fragments=4, sync_interval=4)
+    simulate(
+        replace(CALM, stragglers=1, slowdown=3.0, duration=80.0),
+        run,
+        tape=(tape := SyntheticTape()),
+    )
+    tape.write(tmp_path / "simulated.tape")
+    actions = script_of(Tape(tmp_path / "simulated.tape")).actions
+    assert any(x.after for x in actions if isinstance(x, Copy))
 
 
 def test_sixteen_learners_on_millions_of_chips_can_be_skipped() -> None:

@@ -24,6 +24,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.harness import marking
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
@@ -245,6 +246,14 @@ def lose(rank: int) -> None:
 
 
 # -- whole cases ---------------------------------------------------------------------------
+
+
+def mark_samples(address: str, step_s: float) -> list:
+    """Is a site of a marking fleet; returns how far each of its middle steps moved each tensor."""
+    site = marking.Site("island", step_s)
+    with mock.patch.object(marking, "Learner", Island):
+        site.train(address)
+    return torch.stack([-x.detach()[site.samples_between(1, 4)] for x in site._model]).tolist()
 
 
 def mistake(which: str) -> list:
