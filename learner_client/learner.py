@@ -274,6 +274,7 @@ class Learner(Participant):
     async def __aenter__(self) -> Self:
         """Joins like ``__enter__``, but runs the background work in the current event loop."""
         entered_at = time.perf_counter()
+        self._root.exchange.data.may_wait = False
         try:
             await self._root.join_in_loop()
             self._begin(entered_at)

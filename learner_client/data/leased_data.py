@@ -109,6 +109,8 @@ class LeasedData:
         num_steps: the inner steps of this process.
         ignores_epochs: whether the script is known never to stop at the end of an epoch. Only then
             may its reserve reach into later ones.
+        may_wait: False if the script shares the event loop that fetches the leases. The first ones
+            are then fetched at the join, before it could declare a length.
     """
 
     def __init__(
@@ -127,6 +129,7 @@ class LeasedData:
         self.has_failed: Callable[[], bool] = lambda: False
         self.num_steps = 0
         self.ignores_epochs = False
+        self.may_wait = True
         self._length = 0
         self._settings = RunSettings()
         self._is_leased = False
@@ -419,7 +422,7 @@ class LeasedData:
     def wants(self) -> bool:
         """Whether to fetch another lease: a second one, one for two batches, or the reserve."""
         with self._lock:
-            if not (self._length or self._asked or self._held):
+            if self.may_wait and not (self._length or self._asked or self._held):
                 return False  # The first lease fixes the length, which the script may yet declare.
             unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
             is_enough = len(list(islice(unused, _ENOUGH))) == _ENOUGH

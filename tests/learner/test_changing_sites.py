@@ -39,6 +39,14 @@ class Site(Script):
         self.hub, self.name, self.samples = hub, name, []
         self._loader, self._start = LOADERS[loader], start
 
+    async def __aenter__(self):
+        # The learner gets a thread of its own, as in a script. The leader runs in this loop.
+        await asyncio.to_thread(self.learner.__enter__)
+        return self
+
+    async def __aexit__(self, *error):
+        await asyncio.to_thread(self.learner.__exit__, *error)
+
     @functools.cached_property
     def _batches(self):
         return self.learner.batches(self._loader(self.learner), start=self._start)
@@ -46,11 +54,7 @@ class Site(Script):
     async def train_until(self, condition):
         async with asyncio.timeout(120):
             while not condition():
-                # The leader runs in this loop, and a batch may wait for its lease.
-                if self.learner.settings.data_mode == "leases":
-                    batch = await asyncio.to_thread(next, self._batches)
-                else:
-                    batch = next(self._batches)
+                batch = await asyncio.to_thread(next, self._batches)
                 self.samples += batch.tolist()
                 descend(self.model, self.optimizer)
                 await asyncio.sleep(0.01)
@@ -78,13 +82,16 @@ def restore(folder, skip_data):
 async def test_a_run_records_the_declared_length_and_admits_further_sites(tmp_path):
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, loader="sampler") as first:
         await first.rounds(2)
-        async with Site(hub, tmp_path, "b", "sampler").beside(first) as second:
-            await second.rounds(2)
+        joining = asyncio.ensure_future(Site(hub, tmp_path, "b", "sampler").__aenter__())
+        await first.train_until(joining.done)
+        second = await joining
+        await asyncio.gather(first.rounds(2), second.rounds(2))
+        await second.__aexit__(None, None, None)
     assert len({*first.samples, *second.samples}) == len(first.samples) + len(second.samples)
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, "c") as other:
         assert other.learner.settings.data_length == LENGTH
         with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
-            other.learner.data.batch(2, length=7)
+            other.learner.data.take(2, length=7)
 
 
 async def test_of_two_lengths_that_are_declared_at_once_the_first_counts(tmp_path):
@@ -96,6 +103,12 @@ async def test_of_two_lengths_that_are_declared_at_once_the_first_counts(tmp_pat
         assert await asyncio.to_thread(first.learner.data.batch, 1, length=LENGTH) == [(0, 0)]
         with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
             await asyncio.to_thread(second.learner.data.batch, 1, length=7)
+
+
+async def test_a_script_in_the_event_loop_gets_endless_data_before_it_asks(tmp_path):
+    async with hub_in(tmp_path, LEASES) as hub, Script(hub, tmp_path) as script:
+        await until(lambda: script.learner.data.status.num_leases)
+        assert script.learner.data.batch(1) == [(0, 0)]
 
 
 @pytest.mark.integration
