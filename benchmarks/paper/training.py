@@ -11,7 +11,7 @@ import time
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import numpy as np
 from torch import Tensor
@@ -159,25 +159,71 @@ def _code_hash() -> str:
     return hashlib.sha256(b"".join(x.read_bytes() for x in files)).hexdigest()
 
 
-def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained:
-    """Trains until the token budget is spent; raises as `simulate` and `replay`.
+class Workload(Protocol):
+    """A model with its data and inner optimizer."""
 
-    A transformer begins with the weights ``start``, if they are given.
-    """
+    def trainer(self, trial: Trial, num_global_steps: int) -> Trainer:
+        """Returns the maker of a trial's learners, whose schedule has this length."""
+
+    def measure(
+        self, trial: Trial, layout: Layout, vectors: list[Tensor]
+    ) -> tuple[float, float | None]:
+        """Returns the held-out loss and any accuracy of the model with these fragments."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Shipped:
+    """The `Workload` that a trial's ``model`` names."""
+
+    corpus: Corpus
+    start: Weights | None
+
+    def trainer(self, trial: Trial, num_global_steps: int) -> Trainer:
+        setup = _setup(trial, self.corpus, num_global_steps, self.start)
+        if trial.model == "mlp":
+            return partial(SmallTrainee, setup.corpus, setup.trainer)
+        if trial.is_fused and shutil.which(COMPILER):
+            return partial(FusedTrainee, setup)
+        return ShippedTrainer(setup)
+
+    def model_of(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> SmallModel | Model:
+        setup = _setup(trial, self.corpus, trial.steps, self.start)
+        model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
+        parameters = ModuleParameters(model)
+        for fragment, vector in zip(layout.fragments, vectors, strict=True):
+            parameters.write_fragment(fragment, vector)
+        return model
+
+    def measure(
+        self, trial: Trial, layout: Layout, vectors: list[Tensor]
+    ) -> tuple[float, float | None]:
+        model, tokens = self.model_of(trial, layout, vectors), self.corpus.held_out
+        if isinstance(model, SmallModel):
+            return held_out_loss(model, tokens), None
+        result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)
+        return result.loss, result.accuracy
+
+
+def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained:
+    """`train_workload` for the trial's model. A transformer begins with ``start``, if given."""
+    return train_workload(trial, _Shipped(corpus, start))
+
+
+def train_workload(trial: Trial, workload: Workload) -> Trained:
+    """Trains until the token budget is spent; raises as `simulate` and `replay`."""
     began = time.process_time()
     if trial.data_parallel:
-        model, num_tokens = train_data_parallel(trial, corpus, start)
-        loss, accuracy = _measure(model, corpus)
+        layout, vectors, num_tokens = _train_alone(trial, workload)
+        loss, accuracy = workload.measure(trial, layout, vectors)
         cpu_s = time.process_time() - began
         return Trained(loss=loss, accuracy=accuracy, num_tokens=num_tokens, cpu_s=cpu_s)
     recorder = RelayedTape(trial.sites) if trial.sites else SyntheticTape()
-    probe = _trainer(trial, _setup(trial, corpus, trial.steps))()
+    probe = workload.trainer(trial, trial.steps)()
     layout = layout_in(trial.run, probe.parameters.tensors)
     trial = trial.with_run(num_fragments=layout.num_fragments)  # `layer` gives fewer
     with late_updates(trial.lag_s):
         outcome = simulate(_fleet_for_budget(trial), trial.run, tape=recorder)
-    setup = _setup(trial, corpus, outcome.merging.num_rounds, start)
-    trainer = _trainer(trial, setup)
+    trainer = workload.trainer(trial, outcome.merging.num_rounds)
     decay = partial(with_outer_decay, trial.run, outcome.merging.num_rounds)
     ages: list[int] = []
 
@@ -198,7 +244,7 @@ def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained
             on_round=count_ages,
             host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
         )
-    loss, accuracy = _measure(_model_of(trial, setup, result.layout, result.published), corpus)
+    loss, accuracy = workload.measure(trial, result.layout, result.published)
     return Trained(
         loss=loss,
         accuracy=accuracy,
@@ -218,15 +264,20 @@ def train_data_parallel(
     trial: Trial, corpus: Corpus, start: Weights | None = None
 ) -> tuple[SmallModel | Model, int]:
     """Trains one model on the whole batch. Returns it, and the number of its tokens."""
+    workload = _Shipped(corpus, start)
+    layout, vectors, num_tokens = _train_alone(trial, workload)
+    return workload.model_of(trial, layout, vectors), num_tokens
+
+
+def _train_alone(trial: Trial, workload: Workload) -> tuple[Layout, list[Tensor], int]:
     alone = replace(trial, fleet=_FLEET, run=_RUN).with_run(num_learners=1)
-    setup = _setup(alone, corpus, trial.steps, start)
-    trainee, whole = _trainer(trial, setup)(), TraceEntry()
+    trainee, whole = workload.trainer(alone, trial.steps)(), TraceEntry()
     whole.shard.SetInParent()
     trainee.follow(whole)
     num_tokens = sum(trainee.step(step) for step in range(trial.steps))
-    layout = layout_in(setup.run, trainee.parameters.tensors)
+    layout = layout_in(alone.run, trainee.parameters.tensors)
     vectors = [vector_of(trainee.parameters, layout, p) for p in range(layout.num_fragments)]
-    return _model_of(trial, setup, layout, vectors), num_tokens
+    return layout, vectors, num_tokens
 
 
 def _fleet_for_budget(trial: Trial) -> FleetModel:
@@ -281,30 +332,3 @@ def _setup(
     config = replace(config_for(settings, corpus.info), **SHAPES.get(trial.model, {}))
     run = replace(trial.run, num_learners=settings.num_shards)
     return _TrialSetup(run=run, trainer=settings, corpus=corpus, config=config, start=start)
-
-
-def _trainer(trial: Trial, setup: Setup) -> Trainer:
-    if trial.model == "mlp":
-        return partial(SmallTrainee, setup.corpus, setup.trainer)
-    if trial.is_fused and shutil.which(COMPILER):
-        return partial(FusedTrainee, setup)
-    return ShippedTrainer(setup)
-
-
-def _model_of(
-    trial: Trial, setup: Setup, layout: Layout, vectors: list[Tensor]
-) -> SmallModel | Model:
-    model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
-    parameters = ModuleParameters(model)
-    for fragment, vector in zip(layout.fragments, vectors, strict=True):
-        parameters.write_fragment(fragment, vector)
-    return model
-
-
-def _measure(model: SmallModel | Model, corpus: Corpus) -> tuple[float, float | None]:
-    """Held-out loss and accuracy."""
-    tokens = corpus.held_out
-    if isinstance(model, SmallModel):
-        return held_out_loss(model, tokens), None
-    result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)
-    return result.loss, result.accuracy

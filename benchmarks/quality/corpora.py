@@ -10,7 +10,19 @@ from typing import Final
 import torch
 
 from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, WIDE, WIDE_LAYER
-from benchmarks.quality.runs import DENSE, FINE_TUNED, MOE, VISION
+from benchmarks.quality.runs import (
+    CONVNET,
+    DENSE,
+    DISTILGPT2,
+    EXPERTS,
+    FINE_TUNED,
+    LORA,
+    MLP,
+    MOE,
+    SGD,
+    SMALL,
+    VISION,
+)
 from learner_client.train.corpus import Corpus, open_corpus, write_corpus
 from learner_client.train.image_corpus import write_image_corpus
 from learner_client.train.tokenizer import ByteTokenizer
@@ -64,8 +76,13 @@ def write_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
 
 
 def write_pinned_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corpus]:
-    """The same for the wider models, from torch's sources, which the lock file pins."""
+    """The same for the studies, from torch's sources, which the lock file pins."""
     text = _long_text(sources or torch_files("*.py", *_TORCH_PACKAGES), folder / ONE_LAYER)
     headers = torch_files("*.h", "include/c10/core", "include/c10/util")
     other = write_text(headers, folder / FINE_TUNED, 0.05)
-    return {ONE_LAYER: text, WIDE_LAYER: text, MILLION: text, FINE_TUNED: other}
+    write_image_corpus((), folder / CONVNET)
+    return {
+        **dict.fromkeys((ONE_LAYER, WIDE_LAYER, MILLION, SMALL, EXPERTS, SGD, MLP), text),
+        **dict.fromkeys((FINE_TUNED, LORA, DISTILGPT2), other),
+        CONVNET: open_corpus(folder / CONVNET),
+    }

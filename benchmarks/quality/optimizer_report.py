@@ -45,6 +45,7 @@ def _compared(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
         if fleet in complete and other in complete:
             gaps = replace(complete[fleet], baselines=complete[other].ours).gaps
             yield {
+                "table": fleet.table,
                 "run": fleet.name,
                 "against": other.name,
                 "% above": finite_spread(gaps, 2),

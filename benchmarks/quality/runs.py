@@ -24,7 +24,9 @@ from benchmarks.paper.training import (
     settings_for,
     train,
     train_data_parallel,
+    train_workload,
 )
+from benchmarks.quality import scripts
 from decoupled_diloco.storage.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
@@ -35,16 +37,38 @@ from learner_client.train.export import load_model
 DENSE, MOE, VISION = "micro", "moe-micro", "vit-micro"
 FINE_TUNED: Final = "fine-tuned"
 """`ONE_LAYER`, which begins with the weights of `_pre_trained` on every seed."""
+SMALL, EXPERTS = "small-dense", "small-experts"
+"""`DENSE` and `MOE` on the pinned text."""
+SGD, LORA, MLP, CONVNET, DISTILGPT2 = "sgd", "lora", "text-mlp", "convnet", "distilgpt2"
+"""See `scripts`."""
+_TRIAL_MODELS: Final = {
+    FINE_TUNED: ONE_LAYER,
+    LORA: ONE_LAYER,
+    SMALL: DENSE,
+    SGD: DENSE,
+    EXPERTS: MOE,
+}
 H: Final = 12
 KILL_EVERY: Final = 25 * H
 """Global steps between two kills, in the mean."""
 DOWN_FOR: Final = 6 * H
 """Steps that a simulated crash costs a learner. Real kills cost four learners as much, 6 %."""
 
-_STEP_S: Final = {DENSE: (4e-3, 10e-6), MOE: (7e-3, 12e-6), VISION: (4e-3, 7e-6)}
+_STEP_S: Final = {
+    DENSE: (4e-3, 10e-6),
+    MOE: (7e-3, 12e-6),
+    VISION: (4e-3, 7e-6),
+    EXPERTS: (7e-3, 12e-6),
+    SGD: (4e-3, 10e-6),
+    LORA: (4e-3, 20e-6),
+    MLP: (1e-3, 1e-6),
+    CONVNET: (2e-3, 5e-6),
+    DISTILGPT2: (6e-2, 8e-4),
+}
 """Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
 _FUSED_STEP_S: Final = {
     DENSE: (1e-4, 3e-6),
+    SMALL: (1e-4, 3e-6),
     WIDE: (1e-3, 30e-6),
     ONE_LAYER: (4e-4, 12e-6),
     FINE_TUNED: (4e-4, 12e-6),
@@ -94,7 +118,7 @@ class Run:
         """The same in the terms of the paper's experiments."""
         usual = {"num_learners": self.learners or 1, "sync_interval": H, "num_fragments": H}
         trial = Trial(
-            model=ONE_LAYER if self.model == FINE_TUNED else self.model,
+            model=_TRIAL_MODELS.get(self.model, self.model),
             steps=self.steps,
             batch=self.batch,
             learning_rate=self.learning_rate,
@@ -155,11 +179,25 @@ def _pre_trained(data: Path) -> Weights:
     return train_data_parallel(run.trial(), open_corpus(data))[0].state_dict()
 
 
+@cache
+def _script(model: str, data: Path) -> scripts.Script:
+    trial = Run(model=model, steps=100, batch=512, learning_rate=0.01).trial()
+    if model == SGD:
+        return scripts.transformer_with_sgd(data, trial)
+    if model == LORA:
+        return scripts.transformer_with_lora(data, trial, _pre_trained(data.with_name(ONE_LAYER)))
+    if model == CONVNET:
+        return scripts.convnet()
+    return scripts.text_mlp(data) if model == MLP else scripts.distilgpt2(data)
+
+
 def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
     """Trains a run on the corpus in the folder ``data``; churn is paced by `slowness_here`.
 
-    `FINE_TUNED` is pre-trained on the corpus beside it that is named `ONE_LAYER`.
+    `FINE_TUNED` and `LORA` are pre-trained on the corpus beside theirs that is named `ONE_LAYER`.
     """
+    if run.model in {SGD, LORA, MLP, CONVNET, DISTILGPT2}:
+        return train_workload(run.trial(), _script(run.model, data))
     corpus = open_corpus(data)
     if run.model == FINE_TUNED:
         return train(run.trial(), corpus, _pre_trained(data.with_name(ONE_LAYER)))

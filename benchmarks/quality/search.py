@@ -15,7 +15,7 @@ RATE, BETA1, MUON = "learning_rate", "beta1", "muon_momentum"
 OUTER_RATE, OUTER_MOMENTUM = "outer_learning_rate", "outer_momentum"
 
 _LADDERS: Final = {
-    RATE: tuple(float(f"{FIRST_RATE * 2 ** (x / 2):.3g}") for x in range(-14, 7)),
+    RATE: tuple(float(f"{FIRST_RATE * 2 ** (x / 2):.3g}") for x in range(-14, 15)),
     BETA1: (0.0, 0.3, 0.6, 0.8, 0.9, 0.95),
     MUON: (0.3, 0.6, 0.8, 0.9, 0.95, 0.98),
     OUTER_RATE: (0.001, 0.003, 0.006, 0.012, 0.025, 0.05, 0.1, 0.2, 0.3, 0.4, 0.55, 0.7, 0.9, 1.2),

@@ -1,16 +1,27 @@
-"""The forms of `make quality` with the guide's settings: few learners, H = 24 and int4."""
+"""The forms of `make quality` with few learners: the two recipes, and the parts of flattening."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
-from benchmarks.paper.training import MILLION, ONE_LAYER, SHAPES, WIDE_LAYER
+from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, SHAPES, WIDE_LAYER
 from benchmarks.quality.cells import INT4, Changes
-from benchmarks.quality.optimizers import Contender, Contest
-from benchmarks.quality.runs import FINE_TUNED, Run
+from benchmarks.quality.optimizers import Contender, Contest, Pairs
+from benchmarks.quality.runs import (
+    CONVNET,
+    DISTILGPT2,
+    EXPERTS,
+    FINE_TUNED,
+    LORA,
+    MLP,
+    SGD,
+    SMALL,
+    Run,
+)
 from benchmarks.quality.search import BETA1, RATE, with_values
 from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
+from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
 from decoupled_diloco.settings import RunSettings
 
 NESTEROV, ISOLOCO_WIDE = "nesterov", "isoloco-wide"
@@ -24,9 +35,9 @@ def _outer(name: str) -> dict[str, object]:
     return values | dict(RunSettings.defaults_given(values))
 
 
-def _fleet(model: str, learners: int, outer: str, rate: float) -> Changes:
+def _fleet(learners: int, outer: str, rate: float) -> Changes:
     """Fragments hold whole matrices, as in a large model. One layer has only eight matrices."""
-    layout = {"strategy": "balanced", "num_fragments": 24 if model == MILLION else 8}
+    layout = {"strategy": "balanced", "num_fragments": 8}
     inner = {RATE: rate, BETA1: 0.8}
     return {"learners": learners, "sync_interval": 24, **inner, **layout, **INT4, **_outer(outer)}
 
@@ -46,7 +57,7 @@ def _as_at_8b(model: str, outer: str) -> dict[str, object]:
 
 def _nesterov(model: str, learners: int, syncs: int, rate: float, *searches: str) -> Contender:
     run = Run(model=model, steps=24 * syncs, batch=_BATCH)
-    run = with_values(run, _fleet(model, learners, NESTEROV, rate))
+    run = with_values(run, _fleet(learners, NESTEROV, rate))
     table = f"Width {SHAPES[model]['hidden_size']}, {learners} learners, {syncs} syncs"
     return Contender(table, NESTEROV, run, searches=searches)
 
@@ -73,33 +84,74 @@ def _width() -> Contest:
     return Contest([plain, whole, bands, tiles], gains=[(bands, whole), (tiles, whole)], seeds=(0,))
 
 
-def _guide() -> Iterator[Contender]:
-    fleet = _fleet(ONE_LAYER, 2, NESTEROV, 0.00177)
-    fleets = {NESTEROV: fleet, _BANDS: {**fleet, **_as_at_8b(ONE_LAYER, ISOLOCO_WIDE)}}
-    pre_training = _one_job("Pre-training, 2,400 steps", ONE_LAYER, 2400, 0.00177)
-    fine_tuning = _one_job("Fine-tuning, 240 steps", FINE_TUNED, 240, 0.00177)
-    yield from (pre_training, fine_tuning)
-    for name, values in fleets.items():
-        usual = pre_training.vary(f"H = 24, {name}", values, RATE)
-        yield usual
-        yield usual.vary(f"H = 96, {name}", {"sync_interval": 96})
-        yield fine_tuning.vary(f"H = 24, {name}", values, RATE)
+def _recipe(name: str, learners: int = 2) -> dict[str, object]:
+    """A fleet with the rate of its data-parallel job, the usual beta1, and no tuning of its own."""
+    classic = {x: getattr(RunSettings(), x) for x in ("sync_interval", "num_fragments")}
+    return {"learners": learners, BETA1: 0.9, "recipe": name, **classic, **RECIPES[name]}
+
+
+def _both_recipes(job: Contender, learners: int = 2, band: int = 0) -> tuple[Contender, Contender]:
+    size = f"M = {learners}"
+    fast = job.vary(f"{size}, {FAST}", _recipe(FAST, learners) | {"band": band})
+    return fast, job.vary(f"{size}, {CLASSIC}", _recipe(CLASSIC, learners))
+
+
+def _ordinary_job(
+    table: str, model: str, steps: int, rate: float, batch: int = _BATCH, **inner: object
+) -> Contender:
+    """A data-parallel job of which only the rate is tuned."""
+    run = Run(model=model, steps=steps, batch=batch, learning_rate=rate)
+    return Contender(table, "Data-parallel", run, inner, (RATE,))
+
+
+def _comparing(pairs: Pairs, *further: Contender) -> Contest:
+    cells = dict.fromkeys(x for pair in pairs for x in (pair[0].baseline, *pair))
+    return Contest([*cells, *further], pairs={"The fast recipe against the classic one": pairs})
+
+
+def _recipes() -> Contest:
+    small = _ordinary_job("29k parameters", SMALL, 1200, 0.00707)
+    others = (
+        _ordinary_job("29k parameters, 4,800 steps", SMALL, 4800, 0.00707),
+        _ordinary_job("29k parameters, Muon", SMALL, 1200, 0.01, inner_optimizer="muon"),
+        _ordinary_job("29k parameters, SGD", SGD, 1200, 0.226),
+        _ordinary_job("Experts", EXPERTS, 1200, 0.00707),
+        _ordinary_job("MLP on text", MLP, 1200, 0.01, batch=128 * SEQUENCE_LENGTH),
+        _ordinary_job("Convnet on digits", CONVNET, 480, 0.0141),
+        _ordinary_job("Fine-tuning with LoRA", LORA, 240, 0.02),
+    )
+    wider = (
+        _one_job("197k parameters", ONE_LAYER, 2400, 0.00177),
+        _one_job("Fine-tuning", FINE_TUNED, 240, 0.00177),
+    )
+    band = SHAPES[ONE_LAYER]["hidden_size"] * MAX_SIDE // 4096
+    return _comparing(
+        [
+            *(_both_recipes(small, learners) for learners in (2, 1, 8)),
+            *map(_both_recipes, others),
+            *(_both_recipes(job, band=band) for job in wider),
+        ]
+    )
 
 
 def _million() -> Contest:
-    job = _one_job("1.07M parameters, 100 syncs", MILLION, 2400, 0.00125)
-    cells, splits = [job], []
-    for outer, rate in ((NESTEROV, 0.00177), (ISOLOCO_WIDE, 0.000884)):
-        two = job.vary(f"M = 2, {outer}", _fleet(MILLION, 2, outer, rate), RATE)
-        one = two.vary(f"M = 1, {outer}", {"learners": 1}, RATE)
-        cells += [two, one]
-        splits += [(two, one)]
-    return Contest(cells, pairs={"Against one learner with the same outer optimizer": splits})
+    job = _one_job("1.07M parameters", MILLION, 2400, 0.00125)
+    fast, classic = _both_recipes(job)
+    one = fast.vary(f"M = 1, {FAST}", {"learners": 1})
+    contest = _comparing([(fast, classic)], one)
+    split = {"Against one learner with the same recipe": [(fast, one)]}
+    return replace(contest, pairs={**contest.pairs, **split})
+
+
+def _distilgpt2() -> Contest:
+    job = _ordinary_job("The last block of distilgpt2", DISTILGPT2, 240, 0.000442, batch=128)
+    return _comparing([_both_recipes(job)])
 
 
 STUDIES: Final = {
-    "flattening": _flattening(),
-    "guide": Contest(list(_guide())),
-    "width": _width(),
+    "recipes": _recipes(),
     "million": _million(),
+    "distilgpt2": _distilgpt2(),
+    "flattening": _flattening(),
+    "width": _width(),
 }
