@@ -21,7 +21,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.v1.trace_pb2 import ShardPlace, TraceEntry
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.replay.host import vector_of
-from learner_client.model.parameters import ModuleParameters
+from learner_client.model.parameters import ModuleParameters, write_keeping_steps
 from learner_client.train.evaluate import evaluate
 from learner_client.train.setup import Setup
 from synchronizer_server.core import effects as fx
@@ -38,13 +38,15 @@ class Member:
     """A learner.
 
     Attributes:
-        applied_at: by fragment, the local step of its latest update.
+        counts_from: by fragment, the local step after which the work of its next push begins.
         site: how it trains.
+        accepted: by fragment, the local step and the weights of a push that awaits its update.
     """
 
     trainee: FusedTrainee
-    applied_at: list[int]
+    counts_from: list[int]
     site: Site = field(default_factory=Site)
+    accepted: dict[int, tuple[int, torch.Tensor]] = field(default_factory=dict)
     local_step: int = 0
     loss: float = 0.0
 
@@ -63,7 +65,11 @@ class _Warnings(RunWarnings):
 
 
 class LockstepFleet:
-    """A run in which an ordinary inner step takes one second, and a round takes no time.
+    """A run in which an ordinary inner step takes one second.
+
+    Args:
+        setup: the run, the model and the data.
+        delay: seconds from a push to its update; less than H.
 
     Attributes:
         is_guarded: if False, rounds are not damped and learners are not judged.
@@ -72,8 +78,9 @@ class LockstepFleet:
         named: learners that were ever the subject of a warning.
     """
 
-    def __init__(self, setup: Setup) -> None:
-        self.setup, self.is_guarded = setup, True
+    def __init__(self, setup: Setup, delay: int = 0) -> None:
+        self.setup, self.is_guarded, self._delay = setup, True, delay
+        self._in_flight: dict[int, int] = {}
         self.local_step = self.num_damped = 0
         self.quarantined: set[str] = set()
         self._warnings = _Warnings()
@@ -133,6 +140,7 @@ class LockstepFleet:
             for _ in range(member.site.speed):
                 member.local_step += 1
                 member.loss = member.site.train(member.trainee, self.global_step)
+        self._deliver_updates()
 
     def run_rounds(self, count: int) -> None:
         """Trains and reports until this many more rounds are published."""
@@ -154,9 +162,24 @@ class LockstepFleet:
 
     def apply(self, member: Member, fragment: int) -> None:
         """Overwrites a learner's fragment with the published copy."""
-        published = torch.from_numpy(self.states[fragment].published)
-        member.trainee.write_fragment(self._layout.fragments[fragment], published)
-        member.applied_at[fragment] = member.local_step
+        member.accepted.pop(fragment, None)
+        self._update(member, fragment)
+
+    def _update(self, member: Member, p: int) -> None:
+        fragment, published = self._layout.fragments[p], torch.from_numpy(self.states[p].published)
+        push = member.accepted.pop(p, None)
+        if push and self.setup.run.keeps_delayed_steps:
+            member.counts_from[p], pushed = push
+            write_keeping_steps(member.trainee, fragment, published, pushed)
+        else:
+            member.counts_from[p] = member.local_step
+            member.trainee.write_fragment(fragment, published)
+
+    def _deliver_updates(self) -> None:
+        for fragment in [p for p, due in self._in_flight.items() if due <= self.local_step]:
+            del self._in_flight[fragment]
+            for member in self.members.values():
+                self._update(member, fragment)
 
     def held_out_loss(self, max_tokens: int) -> float:
         """Measures the published model, in nats per token."""
@@ -181,6 +204,9 @@ class LockstepFleet:
                 staged, momentum = self._staged.pop(key), self.states[key.fragment].momentum
                 self._merger.add(key.global_step, key.fragment, staged, weight, momentum=momentum)
                 self._peers.on_accepted(key, staged.sample)
+                member = self.members[key.learner_id]
+                pushed = vector_of(member.trainee, self._layout, key.fragment)
+                member.accepted[key.fragment] = member.local_step, pushed
             case fx.AnswerPush():
                 self._staged.pop(effect.key, None)
             case fx.MergeRound():
@@ -189,8 +215,8 @@ class LockstepFleet:
                 return [ev.RoundPersisted(global_step=effect.summary.global_step)]
             case fx.PublishRound():
                 self._peers.on_published(effect.summary, self._layout)
-                for member in self.members.values():
-                    self.apply(member, effect.summary.fragment)
+                self._in_flight[effect.summary.fragment] = self.local_step + self._delay
+                self._deliver_updates()
             case fx.QuarantineChanged():
                 self.quarantined.add(effect.learner_id)
         return []
@@ -200,7 +226,7 @@ class LockstepFleet:
         local = vector_of(member.trainee, self._layout, p).numpy()
         payload = get_codec(codec).encode(Sum(self.states[p].published - local))
         self._staged[key], norm = self._merger.decode(codec, payload, p)
-        num_steps = member.local_step - member.applied_at[p]
+        num_steps = member.local_step - member.counts_from[p]
         header = ev.PushOpened(
             key=key,
             term=self._term,

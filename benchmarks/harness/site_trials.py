@@ -103,7 +103,8 @@ def site_report(trials: Iterable[Trial]) -> str:
     for trial in trials:
         lines[trial.site].append(trial)
     return (
-        f"One site changes after {SYNCS_BEFORE} syncs, under nesterov. One figure per seed.\n"
+        f"One site changes after {SYNCS_BEFORE} syncs, under the fast recipe. "
+        "One figure per seed.\n"
         "Named, excluded: the sync after the change of its first warning or quarantine.\n"
         f"From the start: in a run of {SYNCS_TO_NAME} syncs in which it differs from step 0.\n"
         f"Excess: the loss on the peers' data {SYNCS_AFTER} syncs later, above a run without it.\n"

@@ -17,6 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -32,6 +33,7 @@ from benchmarks.paper.training import SEQUENCE_LENGTH
 from benchmarks.quality.corpora import write_corpora
 from benchmarks.quality.report import table_of
 from benchmarks.quality.runs import DENSE
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
 from learner_client.automatic.stale_weights import ReplacementCheck
@@ -40,11 +42,15 @@ from learner_client.train.model_config import config_for
 from learner_client.train.settings import TrainSettings
 from learner_client.train.setup import Setup
 
-H, P = 24, 12
+H, P, DELAY = 24, 12, 2
 SYNCS_BEFORE, SYNCS_AFTER = 50, 20
 MAX_RISE, MAX_EXCESS = 0.15, 0.02
 OUTAGES: Final = (5, 20, 100)
-_OUTER_RATES: Final = {"isoloco": 0.7, "nesterov": 0.4}
+_RUNS: Final = {
+    FAST: RunSettings.from_recipe(FAST),
+    "nesterov": RunSettings(num_fragments=P),
+    "isoloco": RunSettings(num_fragments=P, outer_optimizer="isoloco", outer_learning_rate=0.7),
+}
 _HELD_OUT_TOKENS: Final = 16_384
 _CONTROL, _SHRINK, _NOISE = "none", "8 learners become 1", "a learner trains on random bytes"
 
@@ -58,10 +64,10 @@ class Cell(NamedTuple):
 
 
 CELLS: Final = (
-    *(Cell(x, SEEDS[0], count) for count in (4, 8) for x in _OUTER_RATES),
-    *(Cell(x, seed) for seed in SEEDS[1:] for x in _OUTER_RATES),
+    *(Cell(x, SEEDS[0], count) for count in (4, 8) for x in _RUNS),
+    *(Cell(x, seed) for seed in SEEDS[1:] for x in _RUNS),
 )
-SITE_CELLS: Final = tuple(Cell("nesterov", seed) for seed in SEEDS)
+SITE_CELLS: Final = tuple(Cell(FAST, seed) for seed in SEEDS)
 
 
 class Harm(NamedTuple):
@@ -94,13 +100,7 @@ class Harm(NamedTuple):
 
 def fleet_for(cell: Cell, corpus: Corpus) -> LockstepFleet:
     """Returns the untrained fleet of a cell."""
-    run = RunSettings(
-        num_learners=cell.num_learners,
-        num_fragments=P,
-        sync_interval=H,
-        outer_optimizer=cell.optimizer,
-        outer_learning_rate=_OUTER_RATES[cell.optimizer],
-    )
+    run = replace(_RUNS[cell.optimizer], num_learners=cell.num_learners)
     trainer = TrainSettings(
         preset=DENSE,
         sequence_length=SEQUENCE_LENGTH,
@@ -110,7 +110,7 @@ def fleet_for(cell: Cell, corpus: Corpus) -> LockstepFleet:
         seed=cell.seed,
     )
     config = config_for(trainer, corpus.info)
-    return LockstepFleet(Setup(run=run, trainer=trainer, corpus=corpus, config=config))
+    return LockstepFleet(Setup(run=run, trainer=trainer, corpus=corpus, config=config), DELAY)
 
 
 def _shrink(fleet: LockstepFleet) -> None:
@@ -173,7 +173,7 @@ def _disturbed(cell: Cell, fleet: LockstepFleet) -> Iterator[tuple[str, Lockstep
         for is_guarded in guards:
             fork = offline.fork(is_guarded=is_guarded)
             fork.start_leader()
-            yield f"outage of {length} H", fork
+            yield f"outage of {length * H} steps", fork
 
 
 def measure(cell: Cell, corpus: Corpus) -> Iterator[Harm]:
@@ -233,7 +233,8 @@ def report(results: Mapping[Cell, Sequence[Harm]]) -> str:
         for harm in harms:
             lines[cell.optimizer, harm.fault].append(harm)
     return (
-        f"Held-out nats per byte of {DENSE} at H = {H}, one figure per seed.\n"
+        f"Held-out nats per byte of {DENSE}, one figure per seed. H is {H}, or 12 under the "
+        f"recipe {FAST}. Updates arrive after {DELAY} steps.\n"
         f"Rise: the highest loss after the fault, above the loss before it. At most {MAX_RISE}.\n"
         f"Excess: the loss {SYNCS_AFTER} syncs later, above an undisturbed fleet without remedies. "
         f"At most {MAX_EXCESS}, unless learners are lost.\n\n"
