@@ -49,7 +49,6 @@ OUTAGES: Final = (5, 20, 100)
 _RUNS: Final = {
     FAST: RunSettings.from_recipe(FAST),
     "nesterov": RunSettings(num_fragments=P),
-    "isoloco": RunSettings(num_fragments=P, outer_optimizer="isoloco", outer_learning_rate=0.7),
 }
 _HELD_OUT_TOKENS: Final = 16_384
 _CONTROL, _SHRINK, _NOISE = "none", "8 learners become 1", "a learner trains on random bytes"

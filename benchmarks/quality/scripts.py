@@ -75,7 +75,7 @@ class Script:
     @torch.no_grad()
     def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> tuple[float, None]:
         """See `Workload`."""
-        parameters = ModuleParameters(model := self.model(trial.seed))
+        parameters = ModuleParameters(model := self.model(trial.seed), frozen_weights="fixed")
         for fragment, vector in zip(layout.fragments, vectors, strict=True):
             parameters.write_fragment(fragment, vector)
         inputs, labels = self.held_out
@@ -94,7 +94,7 @@ class _ScriptTrainee:
         self._samples, self._settings, run = script.train, settings, trial.run
         self._model = script.model(trial.seed)
         self._optimizer = script.optimizer(self._model, settings)
-        self.parameters = ModuleParameters(self._model)
+        self.parameters = ModuleParameters(self._model, frozen_weights="fixed")
         self.inner_state = OptimizerState(self._model, self._optimizer)
         self._clock = ScheduleClock(run.num_fragments / run.sync_interval, float(run.num_fragments))
         self._order = np.random.default_rng(trial.seed).permutation(len(script.train[0]))

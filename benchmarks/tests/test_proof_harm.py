@@ -14,7 +14,7 @@ from learner_client.train.tokenizer import ByteTokenizer
 def fleet(tmp_path_factory):
     folder = tmp_path_factory.mktemp("harm") / "text"
     write_corpus([argparse.__file__], folder, ByteTokenizer(), sequence_length=16)
-    fleet = fleet_for(Cell("isoloco", seed=0, num_learners=2), open_corpus(folder))
+    fleet = fleet_for(Cell("fast", seed=0, num_learners=2), open_corpus(folder))
     fleet.run_rounds(20 * P)
     return fleet
 
@@ -24,7 +24,7 @@ def test_remedies_change_no_bit_of_an_undisturbed_run(fleet):
     guarded, plain = fleet.fork(), fleet.fork(is_guarded=False)
     for fork in (guarded, plain):
         fork.run_rounds(P)
-        assert fork.local_step == fleet.local_step + H
+        assert fork.local_step == fleet.local_step + fleet.setup.run.sync_interval
     ours, theirs, before = ([x.digest() for x in y.states] for y in (guarded, plain, fleet))
     assert ours == theirs != before
     assert guarded.num_damped == 0
@@ -49,9 +49,9 @@ def test_long_outage_raises_the_loss_only_without_damping(fleet):
 )
 def test_one_seed_beyond_a_bound_fails_its_line(change):
     good = Harm("outage", True, rise=0.15, excess=0.02, num_damped=P, num_quarantined=0)
-    results = {Cell("isoloco", 0): [good]}
+    results = {Cell("fast", 0): [good]}
     assert "FAILS" not in report(results)
-    assert "FAILS" in report(results | {Cell("isoloco", 1): [good._replace(**change)]})
+    assert "FAILS" in report(results | {Cell("fast", 1): [good._replace(**change)]})
 
 
 @pytest.mark.parametrize(
