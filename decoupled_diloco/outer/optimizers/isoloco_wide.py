@@ -16,6 +16,7 @@ import numpy as np
 from decoupled_diloco.kernels import Floats, linalg
 from decoupled_diloco.outer.optimizer import OuterOptimizer
 from decoupled_diloco.outer.optimizers.isoloco import MIN_NORM, Isoloco
+from decoupled_diloco.recipes import FAST
 
 logger = logging.getLogger(__name__)
 
@@ -43,8 +44,14 @@ class IsolocoWide(OuterOptimizer):
         return max(_NS_AT_MAX_SIDE * min(width / MAX_SIDE, 1.0), _NS_WHEN_NARROW)
 
     def matrix(self, gradient: Floats) -> None:
-        """See `OuterOptimizer`."""
+        """See `OuterOptimizer`. Under the recipe `FAST`, elements that are zero stay zero."""
+        if self.run.recipe != FAST:
+            flatten(gradient)
+            return
+        # A script that never chose flattening may prune or freeze single weights with a mask.
+        is_moved = gradient != 0
         flatten(gradient)
+        gradient *= is_moved
 
 
 def flatten(matrix: Floats) -> None:

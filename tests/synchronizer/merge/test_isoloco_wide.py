@@ -8,7 +8,7 @@ import pytest
 from decoupled_diloco.kernels import backend, linalg, reference, use_threads
 from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
 from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in, of_vocabulary
-from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
+from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide, flatten
 from decoupled_diloco.settings import RunSettings
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
 
@@ -40,6 +40,16 @@ def test_singular_values_even_out_and_vectors_and_norm_stay(shape, scale):
     matrix = np.float32(left * (scale * np.arange(1, min(shape) + 1) ** -0.75) @ right)
     assert error(flattened(matrix), by_svd(matrix)) < 2e-3
     assert np.linalg.cond(np.float64(flattened(matrix))) < 2
+
+
+@pytest.mark.parametrize("recipe", ["fast", "classic"])
+def test_masked_weights_get_no_gradient_under_the_fast_recipe(recipe):
+    is_trained = normal(9, 16) > 0
+    gradient = np.ascontiguousarray(normal(16, 9).T * is_trained)
+    expected = flattened(gradient)
+    assert expected.all()
+    IsolocoWide(RunSettings.from_recipe(recipe), [], 0, 0).matrix(gradient)
+    np.testing.assert_array_equal(gradient, expected * is_trained if recipe == "fast" else expected)
 
 
 @pytest.mark.parametrize(("shape", "axis"), [((17, 40), 0), ((40, 17), 1)])
