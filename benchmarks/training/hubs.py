@@ -39,6 +39,7 @@ def synchronizer_flags(row: Row, folder: Path, address: str = LEADER) -> list[st
         "heartbeat_interval_s": row.step_s,
         "heartbeat_timeout_s": plan.TIMEOUT * row.step_s,
         "push_floor_s": plan.TIMEOUT * row.step_s,
+        "push_timeout_s": plan.LONG_TIMEOUT * row.step_s,
     }
     if row.system == plan.CLASSIC:
         settings["recipe"] = "classic"
@@ -90,7 +91,7 @@ class Hubs:
         command = [
             torchft / "bin/torchft_lighthouse",
             *(f"--bind={LEADER}", "--min_replicas=1", "--quorum_tick_ms=5"),
-            f"--join_timeout_ms={plan.TORCHFT_TIMEOUT * step_ms:.0f}",
+            f"--join_timeout_ms={plan.LONG_TIMEOUT * step_ms:.0f}",
             f"--heartbeat_timeout_ms={plan.TIMEOUT * step_ms:.0f}",
         ]
         self._start_listener("hub", self._network.hub, command)

@@ -64,8 +64,8 @@ MAX_FRAGMENTS: Final = 6
 CHECKPOINT_PERIOD: Final = 15
 TIMEOUT: Final = 4
 """Of heartbeats. The default of 5 s would be 1.25 steps, which two shared cores cannot keep."""
-TORCHFT_TIMEOUT: Final = 60 / GUIDE_STEP_S
-"""Its default for collectives and stragglers. One that a healing outlasts causes more healing."""
+LONG_TIMEOUT: Final = 60 / GUIDE_STEP_S
+"""The default of our transfers, and of torchft's collectives and its wait for stragglers."""
 
 
 @dataclass(frozen=True, slots=True)

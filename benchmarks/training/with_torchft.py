@@ -19,7 +19,7 @@ from benchmarks.training.hubs import LEADER
 from benchmarks.training.learner import Job, Member
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
-from benchmarks.training.plan import STREAMING, TORCHFT_TIMEOUT
+from benchmarks.training.plan import LONG_TIMEOUT, STREAMING
 
 
 def join(job: Job, replica: Replica) -> Member:
@@ -44,7 +44,7 @@ def _manager(job: Job, trainee: FusedTrainee) -> Manager:
         trainee.restore(state)
 
     step = timedelta(seconds=job.row.step_s)
-    timeout = TORCHFT_TIMEOUT * step
+    timeout = LONG_TIMEOUT * step
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     job.finish_start_up()
     manager = Manager(
