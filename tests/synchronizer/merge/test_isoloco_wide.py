@@ -48,7 +48,8 @@ def test_masked_weights_get_no_gradient_under_the_fast_recipe(recipe):
     gradient = np.ascontiguousarray(normal(16, 9).T * is_trained)
     expected = flattened(gradient)
     assert expected.all()
-    IsolocoWide(RunSettings.from_recipe(recipe), [], 0, 0).matrix(gradient)
+    piece = Piece(tensor="w", dim=0, start=0, stop=9, shape=(9, 16))
+    IsolocoWide(RunSettings.from_recipe(recipe), [piece], 0, gradient.size).matrix(gradient)
     np.testing.assert_array_equal(gradient, expected * is_trained if recipe == "fast" else expected)
 
 
