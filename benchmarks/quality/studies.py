@@ -35,9 +35,9 @@ def _outer(name: str) -> dict[str, object]:
     return values | dict(RunSettings.defaults_given(values))
 
 
-def _fleet(learners: int, outer: str, rate: float) -> Changes:
+def _fleet(model: str, learners: int, outer: str, rate: float) -> Changes:
     """Fragments hold whole matrices, as in a large model. One layer has only eight matrices."""
-    layout = {"strategy": "balanced", "num_fragments": 8}
+    layout = {"strategy": "balanced", "num_fragments": 24 if model == MILLION else 8}
     inner = {RATE: rate, BETA1: 0.8}
     return {"learners": learners, "sync_interval": 24, **inner, **layout, **INT4, **_outer(outer)}
 
@@ -57,7 +57,7 @@ def _as_at_8b(model: str, outer: str) -> dict[str, object]:
 
 def _nesterov(model: str, learners: int, syncs: int, rate: float, *searches: str) -> Contender:
     run = Run(model=model, steps=24 * syncs, batch=_BATCH)
-    run = with_values(run, _fleet(learners, NESTEROV, rate))
+    run = with_values(run, _fleet(model, learners, NESTEROV, rate))
     table = f"Width {SHAPES[model]['hidden_size']}, {learners} learners, {syncs} syncs"
     return Contender(table, NESTEROV, run, searches=searches)
 
@@ -136,10 +136,15 @@ def _recipes() -> Contest:
 
 def _million() -> Contest:
     job = _one_job("1.07M parameters", MILLION, 2400, 0.00125)
-    fast, classic = _both_recipes(job)
-    one = fast.vary(f"M = 1, {FAST}", {"learners": 1})
-    contest = _comparing([(fast, classic)], one)
-    split = {"Against one learner with the same recipe": [(fast, one)]}
+    cells: list[Contender] = []
+    splits = []
+    for outer, rate in ((NESTEROV, 0.00177), (ISOLOCO_WIDE, 0.000884)):
+        two = job.vary(f"M = 2, tuned {outer}", _fleet(MILLION, 2, outer, rate), RATE)
+        one = two.vary(f"M = 1, tuned {outer}", {"learners": 1}, RATE)
+        cells += [two, one]
+        splits += [(two, one)]
+    contest = _comparing([_both_recipes(job)], *cells)
+    split = {"Against one learner with the same outer optimizer": splits}
     return replace(contest, pairs={**contest.pairs, **split})
 
 
