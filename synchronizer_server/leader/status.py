@@ -35,10 +35,6 @@ def status_message(
     """
     state = engine.core.state
     now = engine.deps.clock()
-    learners = sorted(state.roster, key=lambda x: x.learner_id)
-    positions = state.data.positions() if state.data is not None else {}
-    versions = engine.updates.versions()
-    published = [v.global_step for v in versions]
     return pb.GetStatusResponse(
         run_id=state.settings.run_id,
         claim=engine.claim(),
@@ -55,19 +51,8 @@ def status_message(
         ]
         + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at),
         rounds=[_round(r) for r in state.rounds],
-        learners=[
-            _learner(
-                engine,
-                x,
-                now,
-                published=published,
-                labels=labels.get(x.learner_id, {}),
-                release=(releases or {}).get(x.learner_id, ""),
-                position=positions.get(x.learner_id, (0, 0)),
-            )
-            for x in learners
-        ],
-        versions=held_to(dict(enumerate(versions))),
+        learners=_learners(engine, now, labels, releases or {}),
+        versions=held_to(dict(enumerate(engine.updates.versions()))),
         pace=_pace(state.pace),
         totals=engine.totals.to_message(state.account.num_merged),
         uptime_seconds=now - engine.started_at,
@@ -198,6 +183,26 @@ def _round(round_: Round) -> pb.RoundStatus:
         accepted=list(round_.accepted),
         grace_seconds=round_.grace_s,
     )
+
+
+def _learners(
+    engine: Engine, now: float, labels: Mapping[str, Mapping[str, str]], releases: Mapping[str, str]
+) -> list[pb.LearnerStatus]:
+    state = engine.core.state
+    positions = state.data.positions() if state.data is not None else {}
+    published = [v.global_step for v in engine.updates.versions()]
+    return [
+        _learner(
+            engine,
+            x,
+            now,
+            published=published,
+            labels=labels.get(x.learner_id, {}),
+            release=releases.get(x.learner_id, ""),
+            position=positions.get(x.learner_id, (0, 0)),
+        )
+        for x in sorted(state.roster, key=lambda x: x.learner_id)
+    ]
 
 
 def _learner(
