@@ -420,11 +420,7 @@ def resolve(
     Raises:
         UsageError: CONFIG_UNKNOWN_KEY, CONFIG_INVALID, CONFIG_CONFLICT, QUORUM_ABOVE_LEARNERS.
     """
-    foreign = foreign_variables(environ)
-    settings = {
-        name: value for name, value in given_variables(environ).items() if name not in foreign
-    }
-    sources = _Sources(flags, settings, file, stored, unkept)
+    sources = _Sources(flags, _own_variables(environ), file, stored, unkept)
     fleet, warnings = _owners_as_shards(_load_fleet(sources))
     if not fleet.value.command:
         check_environ(environ, SECTIONS.values())  # only a user's command could read the others
@@ -434,11 +430,7 @@ def resolve(
     replaced = _replaced_length(sources)
     implied |= dict.fromkeys(replaced, 0)
     run = load_with_recipe(lambda x: _load("run", sources, {**implied, **x}, replaced), begun)
-    if run.value.trainer_json:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
-        )
+    _refuse_trainer_json(run.value)
     trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
         implied["outer_optimizer"] = "isoloco"
@@ -447,13 +439,7 @@ def resolve(
     # The file of an earlier release has no recipe, and gives all the settings that decide it.
     is_stored = "outer_optimizer" in _read(stored, "run") and "recipe" not in sources.given("run")
     recipe = describe_recipe(run, begun or ({"recipe": run.value.recipe} if is_stored else {}))
-    fleet.value.slow_factors(run.value.num_learners)
-    _check_sites(fleet, run.value.num_learners)
-
-    # Imported last, so that other errors are reported without waiting for torch.
-    from decoupled_diloco.codecs import check_codecs
-
-    check_codecs(run.value)
+    _check_together(fleet, run.value)
     return Resolved(
         run=run,
         trainer=trainer,
@@ -462,6 +448,29 @@ def resolve(
         notes=(*warnings, *notes),
         left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
     )
+
+
+def _own_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    foreign = foreign_variables(environ)
+    return {name: value for name, value in given_variables(environ).items() if name not in foreign}
+
+
+def _refuse_trainer_json(run: RunSettings) -> None:
+    if run.trainer_json:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "trainer_json cannot be given here; put the trainer's settings into section [trainer]",
+        )
+
+
+def _check_together(fleet: Loaded[FleetSettings], run: RunSettings) -> None:
+    fleet.value.slow_factors(run.num_learners)
+    _check_sites(fleet, run.num_learners)
+
+    # Imported last, so that other errors are reported without waiting for torch.
+    from decoupled_diloco.codecs import check_codecs
+
+    check_codecs(run)
 
 
 def begun_in(files: RunFiles) -> dict[str, Any]:

@@ -156,17 +156,12 @@ def compute_report(
     outcome: str = "unknown",
     sample: str = "",
 ) -> Report:
-    """Computes every figure from the parsed journals, for a planned fleet of ``num_learners``.
-
-    The other arguments become the fields of `Report` that have their names.
-    """
+    """Computes every figure from the journals, for a planned fleet of ``num_learners``."""
     stepping = measure_stepping(metrics, num_learners)
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
     num_bytes = _count_bytes(metrics.round_blocks)
     num_stepped, layout = sum(x.num_tokens for x in _steps(metrics)), _layout(metrics)
-    num_fragments = max(layout[1], 1)
-    journaled = num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments)
-    tokens, tokens_merged = token_counts(metrics, num_fragments) or journaled
+    tokens, tokens_merged = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
     seed, last = _first_and_last_evaluation(metrics.evaluations)
     restarts, warnings = count_restarts(metrics), run_warnings(metrics)
     work, work_by_learner = work_shares(metrics)
@@ -210,6 +205,14 @@ def compute_report(
         work=work,
         work_by_learner=work_by_learner,
     )
+
+
+def _tokens(
+    metrics: RunMetrics, rounds: Sequence[RoundBlock], num_stepped: int, num_fragments: int
+) -> tuple[int, int]:
+    """Returns the trained and the merged tokens; those of the journals without an account."""
+    journaled = num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments)
+    return token_counts(metrics, num_fragments) or journaled
 
 
 def training_losses(metrics: RunMetrics) -> tuple[float | None, float | None]:

@@ -45,11 +45,7 @@ def status_message(
         num_tokens=state.num_tokens,
         seconds_left=_seconds_left(engine, now),
         quorum=state.quorum,
-        waits=[
-            pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
-            for w, seconds in engine.core.waits(now)
-        ]
-        + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at),
+        waits=_waits(engine, now),
         rounds=[_round(r) for r in state.rounds],
         learners=_learners(engine, now, labels, releases or {}),
         versions=held_to(dict(enumerate(engine.updates.versions()))),
@@ -68,6 +64,14 @@ def status_message(
         sites=_sites(engine),
         curves=engine.curves.sketch(),
     )
+
+
+def _waits(engine: Engine, now: float) -> list[pb.Wait]:
+    waits = [
+        pb.Wait(subject=w.subject, reason=w.reason, detail=w.detail, seconds=seconds)
+        for w, seconds in engine.core.waits(now)
+    ]
+    return waits + _forced_promotion_waits(engine.deps.replicas, now - engine.started_at)
 
 
 def _seconds_left(engine: Engine, now: float) -> float | None:
