@@ -10,7 +10,7 @@ from torch import Tensor
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.training.model import Replica
 from benchmarks.training.outer import fragments_of, outer_optimizer
-from benchmarks.training.plan import ALONE, STREAMING, Row
+from benchmarks.training.plan import STREAMING, Row
 
 
 def train(row: Row, data: Path) -> Tensor:
@@ -23,8 +23,7 @@ def _times(row: Row) -> list[int]:
 
 
 def _single_job(row: Row, data: Path) -> Tensor:
-    num_learners = row.num_learners // (2 if row.system == ALONE else 1)
-    trainee = FusedTrainee(row.setup(data, sum(map(row.batch, range(num_learners)))))
+    trainee = FusedTrainee(row.setup(data, sum(map(row.batch, row.learners))))
     for now in _times(row):
         trainee.step(now)
     return trainee.weights
@@ -33,7 +32,7 @@ def _single_job(row: Row, data: Path) -> Tensor:
 @torch.no_grad()
 def _streaming(row: Row, data: Path) -> Tensor:
     """Does the arithmetic of torchft's `DiLoCo`, which takes several times as long as processes."""
-    merged, *replicas = (Replica(row, data, x) for x in (0, *range(row.num_learners)))
+    merged, *replicas = (Replica(row, data, x) for x in (0, *row.learners))
     shared, *local = (fragments_of(row, x.module) for x in (merged, *replicas))
     optimizers = [outer_optimizer(row, x) for x in shared]
     period = row.values["sync_every"] // row.num_fragments

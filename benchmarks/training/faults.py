@@ -32,7 +32,8 @@ class Outage(NamedTuple):
 
 def outages(row: Row) -> list[Outage]:
     """Returns those that begin within a row's budget, in order."""
-    return list(itertools.takewhile(lambda x: x.killed_at < row.budget, _endless(row)))
+    early = itertools.takewhile(lambda x: x.killed_at < row.budget, _endless(row))
+    return [x for x in early if x.learner in row.learners]
 
 
 def _endless(row: Row) -> Iterator[Outage]:
@@ -59,4 +60,4 @@ def availability(row: Row) -> float:
 def steadiest(row: Row) -> int:
     """Returns the learner that has run longest at the end, and so surely holds the model."""
     last = {x.learner: x.killed_at for x in outages(row)}
-    return min(range(row.num_learners), key=lambda x: last.get(x, 0))
+    return min(row.learners, key=lambda x: last.get(x, 0))

@@ -19,7 +19,7 @@ SYSTEMS: Final = {
     DEFAULTS: "This project, defaults",
     TORCHFT: "torchft's streaming DiLoCo",
     DDP: "Elastic DDP",
-    ALONE: "One site alone, without faults",
+    ALONE: "One site alone",
     FLATTENED: "torchft with this project's flattening",
     FREE_DDP: "Elastic DDP on an unlimited link",
     CLASSIC: "This project, recipe classic",
@@ -91,6 +91,11 @@ class Row:
         return 8 if self.situation == CRASHING else 2
 
     @property
+    def learners(self) -> range:
+        """Those that train. Within one site, they are an elastic DDP without a limited link."""
+        return range(self.num_learners // (2 if self.system == ALONE else 1))
+
+    @property
     def num_fragments(self) -> int:
         """The most that torchft allows with this H and delay, which are the easiest to hide."""
         h, delay = self.values["sync_every"], self.values["delay"]
@@ -143,9 +148,9 @@ _corpus: Final = functools.cache(open_corpus)
 
 def is_counted(system: str, situation: str) -> bool:
     """Whether a rival is assumed to wait for nothing, so that its steps give its time."""
-    return system == ALONE or (system not in {*OURS, TORCHFT} and situation in {EQUAL, SLOW})
+    return system not in {*OURS, TORCHFT} and situation in {EQUAL, SLOW}
 
 
 def stand_in(system: str, situation: str) -> str:
-    """Returns the situation whose runs hold for this one. A site alone has only the budget."""
-    return EQUAL if system == ALONE and BUDGETS[situation] == BUDGET else situation
+    """Returns the situation whose runs hold for this one. Only crashes reach both sites."""
+    return EQUAL if system == ALONE and situation != CRASHING else situation

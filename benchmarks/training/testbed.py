@@ -46,7 +46,7 @@ def _set_niceness(pid: int, niceness: int) -> None:
 def step_figures(row: Row, folder: Path) -> dict[str, float]:
     """Returns the share of the learners' time in inner steps, and the share of late steps."""
     trained, lateness = 0.0, []
-    for learner in range(row.num_learners):
+    for learner in row.learners:
         steps = np.loadtxt(folder / f"steps-{learner}", ndmin=2)
         trained += np.clip(row.budget - steps[:, 0], 0, row.duration(learner)).sum()
         lateness += steps[:, 1].tolist()
@@ -131,7 +131,7 @@ class Testbed(ProcessSet):
 
     def _begin(self, stack: ExitStack, row: Row, folder: Path) -> Hubs:
         """Starts the row's processes, and waits until all learners have joined."""
-        hubs, learners = Hubs(stack, self, self._network, row, folder), range(row.num_learners)
+        hubs, learners = Hubs(stack, self, self._network, row, folder), row.learners
         if row.system in plan.OURS:
             hubs.start_synchronizers()
         else:
