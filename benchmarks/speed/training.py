@@ -58,11 +58,12 @@ class _Runner:
         raise click.ClickException("the machine cannot keep the pace; idle it, or raise --slower")
 
     def measure(self, row: Row) -> None:
-        """Runs a rival's budget, or as many of ours as it takes to meet the best alternative."""
+        """Runs a rival's budget, or as many of ours as it takes to meet torchft and the best."""
         self.loss_of(row)
-        targets = Report(self._ledger.lines()).best_of(plan.ALTERNATIVES, row.situation)
-        if row.system in plan.OURS and (target := targets.get(row.seed)):
-            enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
+        report = Report(self._ledger.lines())
+        for rivals in (plan.ALTERNATIVES, [plan.TORCHFT]) if row.system in plan.OURS else ():
+            if target := report.best_of(rivals, row.situation).get(row.seed):
+                enclose(target, lambda x: self.loss_of(replace(row, budget=round(x * row.budget))))
 
     def _run(self, row: Row) -> None:
         if time.monotonic() + row.budget * row.step_s >= self._deadline:

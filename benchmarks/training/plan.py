@@ -52,7 +52,7 @@ BUDGET: Final = 1000
 BUDGETS: Final = dict.fromkeys(SITUATIONS, BUDGET) | {CRASHING: 600}
 """The length of a rival's run."""
 STEP_S: Final = dict.fromkeys(SITUATIONS, 0.03) | {CRASHING: 0.08}
-"""With these, this project takes about half of two cores."""
+"""With these, this project takes most of two cores."""
 
 GUIDE_STEP_S: Final = 4.0
 LINK_BITS: Final = 10e9 * GUIDE_STEP_S / 8e9
