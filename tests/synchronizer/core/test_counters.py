@@ -140,7 +140,7 @@ def roster_of(**step_s: float) -> Roster:
     for name, seconds in step_s.items():
         who = roster.join(ev.LearnerJoined(learner_id=name, incarnation=FIRST, shard=0), 0.0)
         roster.opened(who, 0.0)
-        who.step_s = seconds
+        who.step_s = who.pace_s = seconds
     return roster
 
 
