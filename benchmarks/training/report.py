@@ -29,6 +29,7 @@ _STYLES: Final[dict[str, dict[str, Any]]] = {
     plan.FREE_DDP: {"color": "#009e73", "marker": "D", "markerfacecolor": "none"},
 }
 _OUR_COLOR: Final = "#0059b3"
+_HEADING: Final[dict[str, Any]] = {"ha": "center", "size": 12, "bbox": {"alpha": 0, "pad": 6}}
 _FIGURES: Final = {
     "loss": "Final loss",
     "goodput": "Goodput",
@@ -52,8 +53,14 @@ def _cell(values: Collection[float], digits: int) -> str:
 def _ratio_cell(ratios: Collection[Ratio]) -> str:
     """A bound is never averaged or left out."""
     if any(x.bound for x in ratios):
-        return ", ".join(dict.fromkeys(map(str, ratios)))
+        return ", ".join(map(str, ratios if len(set(ratios)) > 1 else set(ratios)))
     return _cell([x.value for x in ratios], 2)
+
+
+def _mean(ratios: Collection[Ratio]) -> str:
+    if any(x.bound for x in ratios):
+        return _ratio_cell(ratios)
+    return f"{statistics.fmean(x.value for x in ratios):.2f}"
 
 
 def _table(title: str, rows: Iterable[_TableRow]) -> str:
@@ -152,7 +159,7 @@ class Report:
 
     def figure(self) -> Figure:
         """Draws the mean final loss of each system by the length of its run."""
-        figure = new_figure(12, 4)
+        figure = new_figure(12, 4.4)
         panels = figure.subplots(1, len(SITUATIONS))
         for axes, situation in zip(panels, SITUATIONS, strict=True):
             self._draw(axes, situation)
@@ -172,15 +179,18 @@ class Report:
             if losses := self.by_seed(system, situation).values():
                 loss = statistics.fmean(losses)
                 axes.plot(1, loss, linestyle="", markersize=7, label=SYSTEMS[system], **style)
-        title = SITUATIONS[situation]
-        if ratios := self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES):
-            ratio = statistics.fmean(x.value for x in ratios)
-            loss = statistics.fmean(self.best_of(plan.ALTERNATIVES, situation).values())
+        if ratios := self.ratios(plan.DEFAULTS, situation, [plan.TORCHFT]):
+            loss = statistics.fmean(self.by_seed(plan.TORCHFT, situation).values())
+            ratio = ratio_at(loss, dict(zip(shares, means, strict=True)))
             arrow = {"arrowstyle": "->", "linestyle": "--", "shrinkA": 5}
-            axes.annotate("", (ratio, loss), (1, loss), arrowprops=arrow)
-            title += f"\n{_ratio_cell(ratios)} of the time"
-        axes.set_title(title, fontsize=11)
-        axes.set_xlim(left=0.2)
+            axes.annotate("", (ratio.value, loss), (1, loss), arrowprops=arrow)
+            summary = f"{_mean(ratios)} of torchft's time"
+            best = self.ratios(plan.DEFAULTS, situation, plan.ALTERNATIVES)
+            if best != ratios:
+                summary += f",\n{_mean(best)} of the best alternative's"
+            axes.set_title(summary, fontsize=10, color=_OUR_COLOR)
+        axes.annotate(SITUATIONS[situation], (0.5, 1.16), xycoords="axes fraction", **_HEADING)
+        axes.set(xlim=(0.45, max([1, *shares]) + 0.06), xticks=(0.5, 0.75, 1))
         axes.spines[["top", "right"]].set_visible(False)
 
     def publish(self) -> None:
@@ -199,7 +209,8 @@ class Report:
             "Every run follows. It is disturbed, and does not count, if the machine woke the "
             f"learners late for over {MAX_LATE:.0%} of their steps, or caused a fault over "
             f"{MAX_DELAY:.0f} steps late. Of the others, a row's last counts. Bits are per "
-            "parameter and step. `training.jsonl` also has the trials, and each run's commit.",
+            "parameter and step, and the load is the machine's load average. `training.jsonl` "
+            "also has the trials, and each run's commit.",
             self._every_run(),
         )
         data = {
