@@ -149,7 +149,7 @@ def _million() -> Contest:
 
 
 def _distilgpt2() -> Contest:
-    job = _ordinary_job("The last block of distilgpt2", DISTILGPT2, 240, 0.000442, batch=128)
+    job = _ordinary_job("The last block of distilgpt2", DISTILGPT2, 240, 0.00354, batch=128)
     return _comparing([_both_recipes(job)])
 
 
