@@ -23,7 +23,11 @@ def extract(folder: Path, commit: str | None = None, also: Sequence[str] = ()) -
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    command = ["git", "-C", str(ROOT), "archive", commit or COMMIT, *_ARCHIVED, *also]
+    git, commit = ["git", "-C", str(ROOT)], commit or COMMIT
+    # Without its own shared package, a later release would import today's.
+    listing = [*git, "ls-tree", "--name-only", commit, "decoupled_diloco"]
+    shared = subprocess.run(listing, capture_output=True, text=True, check=False).stdout.split()
+    command = [*git, "archive", commit, *_ARCHIVED, *shared, *also]
     archive = subprocess.run(command, capture_output=True, check=False)
     if archive.returncode:
         raise FileNotFoundError(archive.stderr.decode().strip())

@@ -50,7 +50,7 @@ def test_the_formulas_follow_from_the_unit_costs() -> None:
     process_gb, memory_bytes = figures("**Memory:** # GB, plus # N bytes")
     assert process_gb * 1e9 == costs.PROCESS_BYTES
     assert memory_bytes == pytest.approx(costs.memory_bytes(run), abs=1)
-    store, snapshot = figures("**Store:** # N bytes with the default settings, plus # N")
+    store, snapshot = figures("**Store:** # N bytes, plus # N")
     assert store == math.ceil(costs.store_bytes(run))
     assert snapshot == math.ceil(costs.snapshot_bytes(run))
     assert figures("**Link:** # N bytes each way") == [costs.wire_bytes("bf16")]

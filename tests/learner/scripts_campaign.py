@@ -64,7 +64,7 @@ class Traces(contextlib.ExitStack):
             source = self._cache.resolve() / commit if commit else ROOT
             if not (source / "pyproject.toml").exists():
                 source.mkdir(exist_ok=True)
-                extract(source, commit, also=[] if commit == "a54f390" else ["decoupled_diloco"])
+                extract(source, commit)
             worker = tracing(source, has_extras=has_extras, log=self._log)
             self._workers[commit, has_extras] = self.enter_context(worker)
         return self._workers[commit, has_extras]

@@ -250,11 +250,9 @@ async def test_a_frame_that_cannot_be_rendered_is_reported(
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
         await tab.open(viewer.page.url)
         await tab.until(shows("#connection", "live"))
-        monkeypatch.setattr(History, "view", lambda _: HistoryView(
-            events=(), losses=None, shares={}  # type: ignore[arg-type]
-        ))  # fmt: skip
-        await tab.until(shows("#connection", "part of the status cannot be shown"))
         (a,) = await fleet.seeded("learner-0")
+        monkeypatch.setattr(History, "view", lambda _: HistoryView(events=(), shares=None))
+        await tab.until(shows("#connection", "part of the status cannot be shown"))
         await a.turn()
         await tab.until("document.querySelector('#step').textContent === '1'")
 
