@@ -42,8 +42,12 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 def the_fleet_goes_on(fleet: Fleet) -> Iterator[None]:
     """After every intrusion, rounds of the healthy learner are merged as before."""
     yield
-    for line in fleet.wait_for_rounds(4):
-        assert "learner-0" in line["contributors"]
+    before = len(fleet.rounds())
+    # With a quorum of one, a round may close without a learner that a busy machine has delayed.
+    fleet.wait_until(
+        lambda: sum("learner-0" in x["contributors"] for x in fleet.rounds()[before:]) >= 4,
+        "four more rounds with the healthy learner",
+    )
 
 
 @pytest.mark.usefixtures("the_fleet_goes_on")
