@@ -29,6 +29,8 @@ def test_losses_become_few_means_that_cover_every_round():
         assert len(curves.losses) <= 8
         assert curves.losses[-1][:2] == (step, 10 * step), "the newest round is in"
     assert curves.losses[0].global_step <= 1000 / 4, "the beginning is still there"
+    steps = [x.global_step for x in curves.losses]
+    assert steps == sorted(set(steps))
     before = 0
     for point in curves.losses:
         assert point.value == pytest.approx((before + 1 + point.global_step) / 2)
@@ -62,6 +64,7 @@ def test_absurd_values_survive_the_file():
     curves = Curves().with_evaluation(1, 2, {"x": math.inf})
     for step in range(99):
         curves = curves.with_loss(Point(step, 0, 1.7976931348623157e308))
+    assert all(math.isfinite(x.value) for x in curves.losses), "JSON has no infinity"
     read = decode_curves(encode_curves(curves))
     assert read.losses == curves.losses
     assert math.isnan(read.evaluations["x"][0].value)
