@@ -14,6 +14,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from decoupled_diloco.threads import Thread
+
 logger = logging.getLogger(__name__)
 
 Job = Callable[[], object]
@@ -97,7 +99,7 @@ class Spool:
             # Python 3.12 starts no thread in an exit handler.
             with self._changed, suppress(RuntimeError):
                 if self._thread is None:
-                    thread = threading.Thread(target=self._work, name="spool", daemon=True)
+                    thread = Thread(target=self._work, name="spool", daemon=True)
                     thread.start()
                     self._thread = thread
                 self._jobs.append((now, job))

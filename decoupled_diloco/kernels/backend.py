@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 import numpy as np
 
 from decoupled_diloco.kernels.formats import Digests, Floats
+from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.v1.trace_pb2 import Platform
 from decoupled_diloco.values.versions import SLAB, slab_digest
 
@@ -59,7 +60,7 @@ def use_threads(count: int) -> None:
     if count != num_threads():
         _pools.clear()
         if count > 1:
-            _pools[count] = ThreadPoolExecutor(count, thread_name_prefix="kernels")
+            _pools[count] = thread_pool(count, "kernels")
 
 
 def num_threads() -> int:

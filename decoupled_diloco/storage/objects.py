@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import secrets
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -21,6 +20,7 @@ from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.s3_upload import S3Upload
+from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.urls import Url
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,7 @@ def check_writable(folder: Url) -> None:
             checked.set_result(None)
 
     # An executor's thread would delay the exit of the process until the server answers.
-    threading.Thread(target=check, name="check-storage", daemon=True).start()
+    Thread(target=check, name="check-storage", daemon=True).start()
     try:
         checked.result(CHECK_WAIT_S)
     except TimeoutError:

@@ -20,6 +20,7 @@ from decoupled_diloco.fault_points import wall as wall_clock
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.telemetry.segments import move_to_segment
 from decoupled_diloco.telemetry.summary import fold_old_segments
+from decoupled_diloco.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +141,7 @@ class Journal:
             self._rotating.release()
             return
         self._rotate_at = SEGMENT_BYTES
-        threading.Thread(target=self._fold, args=(self._path,), name="journal", daemon=True).start()
+        Thread(target=self._fold, args=(self._path,), name="journal", daemon=True).start()
 
     def _fold(self, path: Path) -> None:
         try:

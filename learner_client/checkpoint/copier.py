@@ -17,7 +17,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Final
 
 import torch
@@ -26,6 +26,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.threads import thread_pool
 from learner_client.checkpoint.checksums import SLAB_WORDS, Checksums, slabs_of
 from learner_client.checkpoint.outline import Tensors
 from learner_client.core.progress import note_progress
@@ -88,7 +89,7 @@ class StateCopier:
             # The allocator keeps a pool for each stream, so all checkpoints use the same one.
             self._streams |= {x: torch.Stream(x) for x in late.keys() - self._streams.keys()}
             transfers = [_Transfer(self._streams[device], x) for device, x in late.items()]
-            pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint-copy")
+            pool = thread_pool(1, "checkpoint-copy")
             self._copying = pool.submit(_run_all, transfers)
             pool.shutdown(wait=False)
         return copies, self._copying

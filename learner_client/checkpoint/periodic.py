@@ -6,10 +6,11 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.threads import thread_pool
 from learner_client.checkpoint import locations
 from learner_client.checkpoint.copier import is_torn
 from learner_client.checkpoint.locations import Location
@@ -62,7 +63,7 @@ class PeriodicWriter:
         self._began_at = clock()
         self._capture_s = 0.0
         self._is_due = False
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
+        self._pool = thread_pool(1, "checkpoint")
         self._writing: Future[None] | None = None
         self._failure: object = None
         self._has_given_way = False

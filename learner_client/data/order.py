@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from decoupled_diloco.threads import Thread
 from learner_client.data.permutation import Permutation
 
 _MAX_TABLE: Final = 1 << 23
@@ -112,7 +113,7 @@ class _PagedRandperm:
                 page.set_exception(error)
 
         # An executor's thread would delay the exit of the process.
-        threading.Thread(target=compute, name="diloco-order", daemon=True).start()
+        Thread(target=compute, name="diloco-order", daemon=True).start()
         return page
 
     def _trace(self, number: int) -> _Numbers:

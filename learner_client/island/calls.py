@@ -25,6 +25,7 @@ from torch import Tensor
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
+from decoupled_diloco.threads import Thread
 from learner_client.island.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.handle_table import HandleTable
 from learner_client.island.messages import Message, Messenger
@@ -323,7 +324,7 @@ class Calls:
                 with self._changed:
                     self._threads.discard(thread)
 
-        thread = threading.Thread(target=run, name="island-calls", daemon=True)
+        thread = Thread(target=run, name="island-calls", daemon=True)
         with self._changed:
             self._threads.add(thread)
             thread.start()

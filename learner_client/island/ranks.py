@@ -19,6 +19,7 @@ import xxhash
 
 from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.threads import Thread
 from learner_client.core.rank_table import RankTable, V, split_row
 from learner_client.island.frames import (
     decode_error,
@@ -250,7 +251,7 @@ class Ranks:
                     with self.order("wait"):
                         pass
 
-        thread = threading.Thread(target=send_keep_alives, name="island-wait", daemon=True)
+        thread = Thread(target=send_keep_alives, name="island-wait", daemon=True)
         thread.start()
         try:
             yield

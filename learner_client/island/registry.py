@@ -10,7 +10,6 @@ import socket
 import threading
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -20,6 +19,7 @@ from torch import Tensor
 
 from decoupled_diloco import machine
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.urls import path_or_url
 from learner_client.checkpoint import resharding
@@ -76,7 +76,7 @@ class IslandRegistry(Registry):
         self._ranks, self._background = ranks, ranks.for_another_thread()
         self._rank, self._world_size = ranks.rank, ranks.world_size
         # One thread, so that the ranks use `_background` in the same order.
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="island-checkpoint")
+        self._pool = thread_pool(1, "island-checkpoint")
         self._calls, self._transfers = calls, StateTransfers(calls, parameters.carrier)
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole = model = parameters.model

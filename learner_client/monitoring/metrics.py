@@ -34,6 +34,7 @@ from decoupled_diloco.rpc.channel import (
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
 from decoupled_diloco.security.validity import ValidityMetrics
 from decoupled_diloco.telemetry.metrics import BUILD_INFO, MetricSpec, Sheet, counter, gauge
+from decoupled_diloco.threads import Thread
 from learner_client.core.connection import State
 from learner_client.monitoring.overhead import OverheadMeter
 from learner_client.monitoring.status import status_of
@@ -197,7 +198,7 @@ def serve_metrics(
     except OSError as error:
         raise not_bound(target) from error
     server.set_app(make_wsgi_app(registry))
-    thread = threading.Thread(target=server.serve_forever, name="metrics", daemon=True)
+    thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
     thread.start()
     _LOG.info("metrics on http://%s/metrics", Address(target.host, server.server_port))
     _served[server.server_port] = collector

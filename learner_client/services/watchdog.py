@@ -17,6 +17,7 @@ from typing import Final, Protocol
 import torch
 
 from decoupled_diloco.errors import EXIT_RETRY, Reason
+from decoupled_diloco.threads import Thread
 from learner_client.private_names import Warn, log_warning, private_name
 
 _LOG = logging.getLogger(__name__)
@@ -146,9 +147,7 @@ class Watchdog:
             warn=self._warn,
         )
         done = threading.Event()
-        thread = threading.Thread(
-            target=self._run, args=(done,), name="diloco-watchdog", daemon=True
-        )
+        thread = Thread(target=self._run, args=(done,), name="diloco-watchdog", daemon=True)
         thread.start()
         try:
             yield

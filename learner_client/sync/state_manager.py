@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.storage import objects
 from decoupled_diloco.telemetry.journal import Journal
+from decoupled_diloco.threads import thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.urls import Url
 from decoupled_diloco.values.versions import Version
@@ -348,7 +349,7 @@ class StateManager:
         finder, origin = self._finder, self._exchange.grant.origin
         if finder is not None and (self._is_trainers or self._held != Offer(Source.DECLARED)):
             if self._going_back is None:
-                pool = ThreadPoolExecutor(1, thread_name_prefix="checkpoint")
+                pool = thread_pool(1, "checkpoint")
                 directory = self._exchange.snapshots.directory
                 self._going_back = pool.submit(finder.read_restored, origin, directory)
                 pool.shutdown(wait=False)

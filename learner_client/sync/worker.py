@@ -12,7 +12,6 @@ import logging
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -20,6 +19,7 @@ from typing import Any, Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.checkpoint.snapshots import write_checkpoints
@@ -112,7 +112,7 @@ class Worker:
             with runner:
                 runner.run(self._run_in_thread())
 
-        self._thread = threading.Thread(target=run, name="diloco-learner", daemon=True)
+        self._thread = Thread(target=run, name="diloco-learner", daemon=True)
         self._thread.start()
 
     def wake(self) -> None:
@@ -149,7 +149,7 @@ class Worker:
 
     async def _run_in_thread(self) -> None:
         """Calls ``run`` with a small thread pool, to leave the cores to training."""
-        pool = ThreadPoolExecutor(_NUM_THREADS, thread_name_prefix="diloco-learner")
+        pool = thread_pool(_NUM_THREADS, "diloco-learner")
         asyncio.get_running_loop().set_default_executor(pool)
         await self.run()
 

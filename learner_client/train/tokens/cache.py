@@ -11,6 +11,7 @@ from typing import Final
 
 import numpy as np
 
+from decoupled_diloco.threads import Thread
 from learner_client.train.sources.token_shards import BLOCK_TOKENS, Ids
 from learner_client.train.tokens.index import ShardIndex
 from learner_client.train.tokens.shards import Concatenation
@@ -101,7 +102,7 @@ class CachedTokens:
                 if self._num_threads < _THREADS:
                     self._num_threads += 1
                     # An executor's threads would keep the process alive through an outage.
-                    threading.Thread(target=self._fetch, name="diloco-data", daemon=True).start()
+                    Thread(target=self._fetch, name="diloco-data", daemon=True).start()
             return block
 
     def _fetch(self) -> None:
