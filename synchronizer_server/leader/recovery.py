@@ -92,8 +92,6 @@ class RecoveryBuffer:
         self.error: DilocoError | None = None
         self._news = asyncio.Event()
         self._room = asyncio.Event()
-        self._reader = asyncio.current_task()
-        self._is_writing = False
 
     # -- the recipient's side --------------------------------------------------------------------
 
@@ -112,9 +110,7 @@ class RecoveryBuffer:
             if self._waiting:
                 message = self._waiting.popleft()
                 self._room.set()
-                self._is_writing = True
                 yield message
-                self._is_writing = False
             elif self.is_whole:
                 return
             else:
@@ -162,13 +158,11 @@ class RecoveryBuffer:
         self.donation = donation
 
     def end(self, error: DilocoError) -> None:
-        """Fails the recovery for both the donor and the recipient."""
+        """Fails the recovery. The recipient gets the error once it has read what was sent."""
         if self.error is None:
             self.error = error
         self.close(error)
         self._news.set()
-        if self._is_writing and self._reader is not None:
-            self._reader.cancel()  # the recipient is not reading, so a status would not reach it
 
     def close(self, error: DilocoError) -> None:
         """Stops reading from the donor, because the recipient is done or gone."""
@@ -192,7 +186,7 @@ class Recoveries:
         self._num_opened = 0
 
     def open(self, learner_id: str, term: int) -> RecoveryBuffer:
-        """Starts a recovery. Must be called in the task that serves the recipient."""
+        """Starts a recovery."""
         self._num_opened += 1
         recovery = RecoveryBuffer(f"{term}.{self._num_opened}", learner_id)
         self._open[recovery.recovery_id] = recovery
@@ -228,7 +222,7 @@ class Recoveries:
     def close_all(self, error: DilocoError) -> None:
         """Fails all recoveries when the synchronizer stops."""
         for recovery in list(self._open.values()):
-            recovery.end(error)
+            self._fail(recovery, error)
 
     def carry_out(self, effect: fx.AskDonor | fx.DropDonor | fx.EndRecovery) -> None:
         """Carries out a recovery effect of the core."""
@@ -243,7 +237,12 @@ class Recoveries:
             case fx.EndRecovery():
                 # The detail lets the recipient tell a failed donor from the lack of a trained peer.
                 details = {"donor": recovery.donation.learner_id} if recovery.donation else {}
-                recovery.end(DilocoError(effect.reason, effect.message, **details))
+                self._fail(recovery, DilocoError(effect.reason, effect.message, **details))
+
+    def _fail(self, recovery: RecoveryBuffer, error: DilocoError) -> None:
+        # The recipient's task may be blocked in a write, so it cannot be left to close this.
+        recovery.end(error)
+        self.close(recovery, error)
 
     def _ask(self, recovery: RecoveryBuffer, effect: fx.AskDonor) -> None:
         logger.info("%s recovers from %s", effect.recipient_id, effect.learner_id)

@@ -52,7 +52,7 @@ async def serve_recipient(
                 _progressed(engine, recovery)
         outcome = None
     finally:
-        engine.recoveries.close(recovery, recovery.error or outcome)
+        engine.recoveries.close(recovery, outcome)
         if not engine.closed:
             engine.handle(ev.RecoveryEnded(recovery_id=recovery.recovery_id))
 

@@ -183,8 +183,12 @@ async def test_recipient_that_does_not_read_is_cut_off_without_blocking_others(
         )
         await a.step()
         await until(lambda: fleet.engine.core.state.roster.find("a").local_step == a.local_step)
-        unread.cancel()
-        await until(lambda: fleet.engine.recoveries.find(asked.recovery_id) is None)
+        assert fleet.engine.recoveries.find(asked.recovery_id) is None
+
+        async def read_on():
+            return [message async for message in unread]
+
+        assert (await refusal(read_on())).reason is Reason.NO_PROGRESS
 
 
 async def test_a_recipient_that_is_gone_ends_the_donation() -> None:
@@ -320,9 +324,7 @@ async def test_stopping_synchronizer_ends_both_streams() -> None:
     recipient = Recipient(x)
     asked = await a.expect("donate")
     donor = Donor(a, offer(a, asked), *chunks(STATE)[:1], ends=False)
-    # The chunk can arrive before its write has returned. A stream within a write gets no status.
-    recovery = fleet.engine.recoveries.find(asked.recovery_id)
-    await until(lambda: recipient.data and not recovery._is_writing)
+    await until(lambda: recipient.data)
     await fleet.engine.close()
     for error in (await recipient.end(), await donor.end()):
         assert error is not None
