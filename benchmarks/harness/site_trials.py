@@ -12,6 +12,7 @@ from benchmarks.harness.sites import HEALTHY, SICK, WRONG, Site
 from benchmarks.quality.report import table_of
 
 SYNCS_BEFORE, SYNCS_AFTER, SYNCS_TO_NAME = 30, 20, 5
+_EARLY_SYNCS: Final = 10
 _SITE: Final = "learner-0"
 _HELD_OUT_TOKENS: Final = 16_384
 
@@ -22,7 +23,7 @@ class Trial(NamedTuple):
     Attributes:
         named_at: the sync of the first warning about it.
         excluded_at: the sync of its first quarantine.
-        named_from_start: like ``named_at``, within `SYNCS_TO_NAME`, if it differs from step 0.
+        named_from_start: like ``named_at``, in a short run in which it differs from step 0.
         num_blamed: its peers that were named or quarantined.
         excess: the final held-out loss over that of a run without the site, minus 1.
         unguarded_excess: the same if no learner is ever quarantined.
@@ -67,12 +68,12 @@ def try_sites(untrained: LockstepFleet) -> Iterator[Trial]:
     without.run_rounds(SYNCS_AFTER * len(fleet.states))
     best = without.held_out_loss(_HELD_OUT_TOKENS)
     for name, site in (HEALTHY | SICK).items():
-        early, named_from_start, _ = _follow(untrained, site, SYNCS_TO_NAME)
+        early, named_from_start, _ = _follow(untrained, site, _EARLY_SYNCS)
         fork, named_at, excluded_at = _follow(fleet, site, SYNCS_AFTER)
         plain = _follow(fleet, site, SYNCS_AFTER, is_guarded=False)[0] if excluded_at else fork
         blamed = (fork.named | early.named | fork.quarantined | early.quarantined) - {_SITE}
         if name in HEALTHY and _SITE in early.quarantined:
-            excluded_at = excluded_at or SYNCS_TO_NAME
+            excluded_at = excluded_at or _EARLY_SYNCS
         excesses = (x.held_out_loss(_HELD_OUT_TOKENS) / best - 1 for x in (fork, plain))
         yield Trial(name, named_at, excluded_at, named_from_start, len(blamed), *excesses)
 
@@ -106,7 +107,7 @@ def site_report(trials: Iterable[Trial]) -> str:
         f"One site changes after {SYNCS_BEFORE} syncs, under the fast recipe. "
         "One figure per seed.\n"
         "Named, excluded: the sync after the change of its first warning or quarantine.\n"
-        f"From the start: in a run of {SYNCS_TO_NAME} syncs in which it differs from step 0.\n"
+        f"From the start: in a run of {_EARLY_SYNCS} syncs in which it differs from step 0.\n"
         f"Excess: the loss on the peers' data {SYNCS_AFTER} syncs later, above a run without it.\n"
         "Checked: no healthy site is excluded, no peer is blamed, and wrong labels or gradients "
         f"are named within {SYNCS_TO_NAME} syncs, also from the start.\n\n"

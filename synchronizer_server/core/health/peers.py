@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from statistics import fmean, median
 from typing import Final, NamedTuple
 
+from decoupled_diloco.recipes import CLASSIC, FAST
+
 _MIN_PERIOD: Final = 5
 _REMEMBERED_PERIODS: Final = 16
 _ERRORS_TO_OPPOSE: Final = 3.0
@@ -37,7 +39,10 @@ _SIZE_FACTOR: Final = 3.0
 _HARMFUL_SIZE_FACTOR: Final = 10.0
 """A site with its own language keeps pushing about three times as far as its peers."""
 
-_PEER_RISE: Final = 0.1
+_PEER_RISE: Final = {CLASSIC: 0.1, FAST: 0.05}
+"""By recipe, the rise of the peers' loss that shows harm. Under `FAST`, pushes that cost the shared
+model 15 % raise the loss of the peers' own copies by less than 10 %."""
+
 _PROGRESS: Final = 0.03
 """A learner whose loss falls by this share in one period is learning."""
 
@@ -138,9 +143,13 @@ class PeerJudge:
         num_fragments: fragments of the layout, P.
         tolerance: the run's ``loss_tolerance``. With 0, no learner is harmful.
         vocabulary_size: rows of the model's largest embedding; 0 without one.
+        recipe: the run's recipe.
     """
 
-    def __init__(self, num_fragments: int, tolerance: float, vocabulary_size: int) -> None:
+    def __init__(
+        self, num_fragments: int, tolerance: float, vocabulary_size: int, recipe: str = CLASSIC
+    ) -> None:
+        self._peer_rise = _PEER_RISE[recipe]
         self._period = num_fragments * math.ceil(_MIN_PERIOD / num_fragments)
         self._tolerance = tolerance
         self._vocabulary_size = vocabulary_size
@@ -207,7 +216,7 @@ class PeerJudge:
             cosine = fmean(x.agreement for x in pushes)
             return f"{losses}, and its pushes undo theirs (cosine {cosine:.2f})"
         lowest = min(history.peer_levels, default=math.nan)
-        signs = is_stuck, _exceeds(new.peer_level, lowest, 1 + _PEER_RISE, _MIN_LEVEL_GAP)
+        signs = is_stuck, _exceeds(new.peer_level, lowest, 1 + self._peer_rise, _MIN_LEVEL_GAP)
         # Such pushes did harm before, so one sign of it fails a trial.
         is_shown = any(signs) if history.was_quarantined else all(signs)
         if is_shown and all(x.size >= _HARMFUL_SIZE_FACTOR for x in both):

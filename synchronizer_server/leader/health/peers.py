@@ -80,8 +80,10 @@ class PeerMonitor:
         """Takes a published round."""
         if self._judge is None:
             rows = [x.shape[0] for x in layout.tensors if x.role is Role.EMBEDDING and x.shape]
-            tolerance = self._state.settings.loss_tolerance
-            self._judge = PeerJudge(layout.num_fragments, tolerance, max(rows, default=0))
+            run = self._state.settings
+            self._judge = PeerJudge(
+                layout.num_fragments, run.loss_tolerance, max(rows, default=0), run.recipe
+            )
         names = [x.learner_id for x in summary.contributions]
         for name, verdict in self._judge.observe(names, self._pushes_of(summary)).items():
             self._report_difference(name, verdict.difference)

@@ -29,6 +29,7 @@ def judge(
     before_trial=None,
     factors=(1, 1),
     first_losses=(GUESSING, GUESSING),
+    recipe="classic",
 ):
     """Returns the first sync at which each learner was named, and at which it was harmful.
 
@@ -36,7 +37,7 @@ def judge(
     learner 0. The losses are functions of the sync. Learner 0 and its peers begin at
     ``first_losses``, and record all losses times their ``factors``.
     """
-    peers, rng = PeerJudge(P, tolerance, vocabulary), np.random.default_rng(0)
+    peers, rng = PeerJudge(P, tolerance, vocabulary, recipe), np.random.default_rng(0)
     if before_trial:
         peers.begin_trial("0", before_trial / GUESSING)
     scale, peer_scale = np.multiply(factors, first_losses)
@@ -150,6 +151,18 @@ def test_scale_is_measured_against_the_fleet_and_again_with_another_batch():
 
 def test_of_two_opposed_learners_only_the_one_that_guesses_is_harmful():
     assert judge(num_learners=2, **HARMFUL["random labels"])[1] == {0: 2}
+
+
+@pytest.mark.parametrize(
+    ("recipe", "rise", "harmful"),
+    [("fast", 1.08, {0}), ("fast", 1.03, set()), ("classic", 1.08, set()), ("classic", 1.15, {0})],
+)
+def test_long_pushes_are_harmful_from_a_rise_that_depends_on_the_recipe(recipe, rise, harmful):
+    def peer_loss(sync):
+        return 2.2 if sync < 3 else 2.2 * rise
+
+    _, found = judge(length=24.0, loss=lambda _: 4.0, peer_loss=peer_loss, recipe=recipe)
+    assert set(found) == harmful
 
 
 @pytest.mark.parametrize(
