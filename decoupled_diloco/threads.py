@@ -32,8 +32,8 @@ class Thread(threading.Thread):
         super().run()
 
 
-def thread_pool(size: int, name: str) -> ThreadPoolExecutor:
-    """Returns a pool whose threads have the state of this one."""
+def thread_pool(size: int | None, name: str) -> ThreadPoolExecutor:
+    """Returns a pool whose threads have the state of this one. None is Python's default size."""
     return ThreadPoolExecutor(size, name, functools.partial(_restore, _capture()))
 
 

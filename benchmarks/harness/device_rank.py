@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.harness import standin
+from benchmarks.harness.contexts import check_no_other_context
 
 
 def run(order: dict[str, Any]) -> None:
@@ -32,6 +33,8 @@ def run(order: dict[str, Any]) -> None:
         dist.init_process_group(backend, order["rendezvous"], rank=rank, world_size=size)
     function = getattr(importlib.import_module(order["module"]), order["function"])
     result = function(*order["arguments"])
+    if size and order["device"] == "cuda":
+        check_no_other_context(rank)
     Path(order["answer"]).write_text(json.dumps({"result": result}) + "\n")
 
 

@@ -15,7 +15,7 @@ from learner_client.core.schedule import ScheduleClock
 from learner_client.model.inner_state import OptimizerState
 from learner_client.model.parameters import ModuleParameters
 from learner_client.train.data import ShardedBatches, batch_of, leased_order
-from learner_client.train.device import resolve_device
+from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.loop import Batch
 from learner_client.train.model import Model
@@ -131,7 +131,7 @@ class ShippedTrainer:
 
     def __call__(self) -> ShippedTrainee:
         """Makes a learner process."""
-        return ShippedTrainee(self.setup, resolve_device(self.device))
+        return ShippedTrainee(self.setup, claim_device(self.device))
 
     def model_of(self, replayed: Replayed) -> Model:
         """The published copy at the end of a replay, as a model on the CPU."""

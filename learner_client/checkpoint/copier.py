@@ -31,6 +31,7 @@ from learner_client.checkpoint.checksums import SLAB_WORDS, Checksums, slabs_of
 from learner_client.checkpoint.outline import Tensors
 from learner_client.core.progress import note_progress
 from learner_client.model import devices
+from learner_client.model.events import StreamEvent
 from learner_client.model.optimizers import hookable_layers, layers_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
 from learner_client.model.subclasses import is_encoded, plain_copy
@@ -174,13 +175,13 @@ class _Transfer:
         self._stream = stream
         self._pairs = pairs
         self._expected = Checksums(slabs_of(source) for source, _ in pairs)
-        self._boundary = torch.accelerator.current_stream(stream.device).record_event()
+        self._boundary = StreamEvent(torch.accelerator.current_stream(stream.device))
 
     def run(self) -> None:
         """Fills the targets. Raises the error that `is_torn` recognizes."""
         num_words = min(SLAB_WORDS, max(-(-x.nbytes // 4) for x, _ in self._pairs))
         with devices.using(self._stream):
-            devices.sleep_until(self._boundary)
+            self._boundary.sleep()
             pinned = devices.pinned_vector(num_words, torch.int32, self._stream.device)
             read = Checksums(self._move(*pair, pinned) for pair in self._pairs)
             if read.result() != self._expected.result():

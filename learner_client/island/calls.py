@@ -25,7 +25,7 @@ from torch import Tensor
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
-from decoupled_diloco.threads import Thread
+from decoupled_diloco.threads import Thread, thread_pool
 from learner_client.island.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.handle_table import HandleTable
 from learner_client.island.messages import Message, Messenger
@@ -246,6 +246,7 @@ class Calls:
 
         loop = self._loop
         assert loop is not None, "the listener has made it"
+        loop.set_default_executor(thread_pool(None, "island-transfers"))
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(serve())
 

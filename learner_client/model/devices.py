@@ -8,16 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import time
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from decoupled_diloco import threads
+from learner_client.model.events import StreamEvent
 from learner_client.private_names import private_name
-
-_POLL_S: Final = 0.002
 
 
 def accelerator_type() -> str | None:
@@ -27,6 +26,29 @@ def accelerator_type() -> str | None:
     except RuntimeError:  # PyTorch 2.6
         return None
     return None if accelerator is None or accelerator.type == "cpu" else accelerator.type
+
+
+def _capture_device() -> Callable[[], None] | None:
+    """Returns a function that selects this thread's device on a new one, which begins with 0.
+
+    Whatever that thread calls or collects, it then creates no context on another rank's GPU.
+    """
+    if (accelerator := accelerator_type()) is None:
+        return None
+    module = torch.get_device_module(accelerator)
+    with contextlib.suppress(RuntimeError):
+        # Selecting creates a context, and a script that has selected nothing may not use GPU 0.
+        if getattr(module, "is_initialized", bool)() and (index := module.current_device()):
+            # A thread must also run after its device has failed, for example to leave the run.
+            def select() -> None:
+                with contextlib.suppress(RuntimeError):
+                    module.set_device(index)
+
+            return select
+    return None
+
+
+threads.inherit(_capture_device)
 
 
 @functools.cache
@@ -69,12 +91,6 @@ def pinned_vector(num_elements: int, dtype: torch.dtype, device: torch.device) -
         return torch.empty(num_elements, dtype=dtype, device="cpu", pin_memory=True)
 
 
-def sleep_until(event: torch.Event) -> None:
-    """Waits for an event on a background thread, where ``synchronize`` would keep a core busy."""
-    while not event.query():
-        time.sleep(_POLL_S)
-
-
 class LateCopy:
     """The present values of small, dense tensors, on their way to the host.
 
@@ -90,7 +106,7 @@ class LateCopy:
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         self._values = values = [x.detach() for x in tensors]
-        self._arrivals: list[tuple[torch.Event, list[int]]] = []
+        self._arrivals: list[tuple[StreamEvent, list[int]]] = []
         for (device, dtype), indices in _alike(values).items():
             if not has_streams(device):
                 for i in indices:
@@ -103,20 +119,19 @@ class LateCopy:
             pinned.copy_(flat, non_blocking=True)
             for i, part in zip(indices, cut_like(pinned, group), strict=True):
                 values[i] = part
-            arrival = torch.accelerator.current_stream(device).record_event()
+            arrival = StreamEvent(torch.accelerator.current_stream(device))
             self._arrivals.append((arrival, indices))
         self.is_late = bool(self._arrivals)
 
     def is_ready(self) -> bool:
         """Whether `result` returns without waiting."""
-        return all(arrival.query() for arrival, _ in self._arrivals)
+        return all(arrival.has_passed() for arrival, _ in self._arrivals)
 
     def result(self) -> list[Tensor]:
         """Returns the values in order, each contiguous in its own memory. Waits if it must."""
         while self._arrivals:
             arrival, indices = self._arrivals[-1]
-            if not arrival.query():
-                arrival.synchronize()
+            arrival.wait()
             for i in indices:
                 self._values[i] = self._values[i].clone()
             self._arrivals.pop()

@@ -21,18 +21,19 @@ from torch import Tensor
 
 from decoupled_diloco.layout.in_flight import MAX_INWARD, MAX_OUTWARD, MAX_STAGED, SLAB_ELEMENTS
 from learner_client.model.copying import carried_over, pack, unpack
-from learner_client.model.devices import pinned_vector, sleep_until, using
+from learner_client.model.devices import pinned_vector, using
+from learner_client.model.events import StreamEvent
 
 
 class HostCopy(NamedTuple):
     """A vector in pinned slabs, which are complete once the event ``arrival`` has passed."""
 
     slabs: Sequence[Tensor]
-    arrival: torch.Event
+    arrival: StreamEvent
 
     def read_into(self, parts: Sequence[Tensor]) -> None:
         """Waits, then copies the vector into consecutive parts. For background threads."""
-        sleep_until(self.arrival)
+        self.arrival.sleep()
         _copy_parts(parts, self.slabs)
 
 
@@ -45,7 +46,7 @@ class _Loan(NamedTuple):
 
     flat: Tensor
     owner: torch.Stream
-    end: torch.Event
+    end: StreamEvent
 
 
 class SideStream:
@@ -57,8 +58,8 @@ class SideStream:
         self._inward = torch.Stream(device)
         self._outward_loans: deque[_Loan] = deque()
         self._inward_loans: deque[_Loan] = deque()
-        self._uploads: deque[torch.Event] = deque()
-        self._boundary: torch.Event | None = None
+        self._uploads: deque[StreamEvent] = deque()
+        self._boundary: StreamEvent | None = None
         self._num_copies = 0
         self._max_uploads = MAX_STAGED
         weakref.finalize(self, _release, self._outward_loans, self._inward_loans).atexit = False
@@ -66,14 +67,14 @@ class SideStream:
     def begin_boundary(self) -> None:
         """Waits until the device has finished the previous step boundary and its transfers."""
         if self._boundary is not None:
-            _wait_for(self._boundary)
+            self._boundary.wait()
         self._num_copies = 0
         self.release()
 
     def end_boundary(self) -> None:
         """Marks the point for which the next boundary waits."""
-        self._outward.wait_stream(self._training)
-        self._boundary = self._outward.record_event()
+        StreamEvent(self._training).precede(self._outward)
+        self._boundary = StreamEvent(self._outward)
         # A slower learner gets about as many updates in one step as it makes copies.
         self._max_uploads = max(self._num_copies, MAX_STAGED)
 
@@ -87,10 +88,10 @@ class SideStream:
         flat = self._packed(tensors, size)
         slabs = self._slabs(size)
         training = self._training
-        self._outward.wait_stream(training)
+        StreamEvent(training).precede(self._outward)
         with using(self._outward):
             _copy_parts(slabs, [flat])
-        arrival = self._outward.record_event()
+        arrival = StreamEvent(self._outward)
         self._outward_loans.append(_Loan(flat, training, arrival))
         return HostCopy(slabs, arrival)
 
@@ -109,7 +110,7 @@ class SideStream:
         Slabs stay pinned until they are uploaded, so in a long series the host waits for room.
         """
         while len(self._uploads) >= self._max_uploads:
-            _wait_for(self._uploads.popleft())
+            self._uploads.popleft().wait()
         vectors = [slabs, pushed] if pushed else [slabs]
         _end_loans(self._inward_loans, keep=MAX_INWARD - len(vectors))
         size = sum(map(len, slabs))
@@ -117,14 +118,15 @@ class SideStream:
             flats = [torch.empty(size, dtype=torch.float32, device=self.device) for _ in vectors]
             for flat, parts in zip(flats, vectors, strict=True):
                 _copy_parts([flat], parts)
-        self._uploads.append(self._inward.record_event())
+        upload = StreamEvent(self._inward)
+        self._uploads.append(upload)
         training = self._training
-        training.wait_stream(self._inward)
+        upload.precede(training)
         values = flats[0]
         if pushed:
             values = carried_over(self._packed(tensors, size), flats[1], flats[0])
         unpack(values, tensors)
-        end = training.record_event()
+        end = StreamEvent(training)
         self._inward_loans.extend(_Loan(flat, self._inward, end) for flat in flats)
 
     def _packed(self, tensors: Sequence[Tensor], size: int) -> Tensor:
@@ -143,15 +145,10 @@ class SideStream:
         return [pinned_vector(x, torch.float32, self.device) for x in sizes]
 
 
-def _wait_for(event: torch.Event) -> None:
-    if not event.query():
-        event.synchronize()
-
-
 def _end_loans(loans: deque[_Loan], *, keep: int) -> None:
     while len(loans) > keep:
         loan = loans.popleft()
-        loan.owner.wait_event(loan.end)
+        loan.end.precede(loan.owner)
 
 
 def _release(*directions: deque[_Loan]) -> None:

@@ -21,7 +21,7 @@ from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import run_request, tensors_from
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
-from decoupled_diloco.threads import Thread
+from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import admin_pb2
 from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
@@ -81,6 +81,7 @@ class Follower:
         self._newest: Published | None = None
         self._run = admin_pb2.GetRunResponse()
         self._loop = asyncio.new_event_loop()
+        self._loop.set_default_executor(thread_pool(None, _NAME))
         self._thread = Thread(target=self._loop.run_forever, name=_NAME, daemon=True)
         self._thread.start()
         self._tasks: set[asyncio.Task[Any]] = set()

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Final
 
 from decoupled_diloco.errors import EXIT_TERMINATED
+from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from learner_client.private_names import Warn, log_warning
 from learner_client.services.loader_workers import SignalCount
@@ -130,6 +131,7 @@ def request() -> None:
     if _requested.acquire(blocking=False):
         # The interrupted thread may hold a lock that draining needs, so it must keep running.
         # Python waits for this thread before it exits, so the script cannot exit with 0.
+        # It selects no device, because it must also end a process whose driver hangs.
         threading.Thread(
             target=_terminate, args=(tuple(_handlers),), name="diloco-sigterm", daemon=False
         ).start()
@@ -203,9 +205,7 @@ class _Listener:
         _count.set_listening(is_listening=True)
         reader, self._writer = os.pipe()
         os.set_blocking(self._writer, False)
-        threading.Thread(
-            target=self._read, args=(reader,), name="diloco-signals", daemon=True
-        ).start()
+        Thread(target=self._read, args=(reader,), name="diloco-signals", daemon=True).start()
         if (other := signal.set_wakeup_fd(self._writer)) != -1:
             signal.set_wakeup_fd(other)  # An event loop needs it.
         self.has_descriptor = other == -1

@@ -48,6 +48,14 @@ def resolve_device(name: str, learner_index: int = 0) -> torch.device:
     return torch.device(device.type, index)
 
 
+def claim_device(name: str) -> torch.device:
+    """Returns the device as `resolve_device` does, and makes it this thread's current one."""
+    device = resolve_device(name)
+    if device.index:
+        torch.get_device_module(device).set_device(device.index)
+    return device
+
+
 def _count(kind: str) -> int:
     module = torch.get_device_module(kind)
     return int(module.device_count()) if module.is_available() else 0

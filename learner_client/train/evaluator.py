@@ -14,7 +14,7 @@ from learner_client.config.settings import EvaluatorSettings
 from learner_client.core.leadership import Move
 from learner_client.evaluator import Evaluator, PublishedCopy
 from learner_client.published.export import upload_model
-from learner_client.train.device import resolve_device
+from learner_client.train.device import claim_device
 from learner_client.train.evaluate import EvaluationResult, evaluate
 from learner_client.train.evaluate_command import run_beside
 from learner_client.train.export import export_trained
@@ -49,9 +49,10 @@ class Measurements:
         self._setup = setup
         self._settings = settings
         self._metrics = metrics
-        self.model = setup.build_model().to(resolve_device(settings.device))
+        device = claim_device(settings.device)
+        self.model = setup.build_model().to(device)
         self._max_tokens = settings.max_tokens
-        on_cpu = resolve_device(settings.device).type == "cpu"
+        on_cpu = device.type == "cpu"
         if (
             setup.trainer.architecture
             and on_cpu

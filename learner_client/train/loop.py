@@ -20,7 +20,7 @@ from learner_client.model.inner_state import OptimizerState
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.step.readings import LateNumber
 from learner_client.train.data import LeasedBatches
-from learner_client.train.device import resolve_device, upload
+from learner_client.train.device import claim_device, upload
 from learner_client.train.model import Model
 from learner_client.train.optimizer import build_optimizer, inner_step
 from learner_client.train.schedule import RunSchedule
@@ -51,7 +51,7 @@ class Trainer:
         self._settings = settings
         self._journal = journal
         self._stop = stop
-        self._device = resolve_device(settings.device)
+        self._device = claim_device(settings.device)
         self._model: Model = setup.build_model().to(self._device)
         self._optimizer = build_optimizer(self._model, setup.trainer)
         self._inner_state = OptimizerState(self._model, self._optimizer)

@@ -15,6 +15,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 from benchmarks.harness import standin
+from benchmarks.harness.contexts import check_no_other_context, gpus_with_a_context
 from benchmarks.harness.released import ROOT
 
 pytestmark = pytest.mark.integration
@@ -159,6 +160,30 @@ def test_ordered_streams_have_no_hazard(on_standin):
 def test_a_missing_precaution_fails_the_job(on_standin, omitted, hazard):
     with pytest.raises(click.ClickException, match=rf"test_standin.py:\d+: .*{hazard}"):
         on_standin.run(use_a_side_stream, omitted)
+    on_standin.hazard_log.unlink()
+
+
+def use_an_event_from_other_devices():
+    events = [torch.cuda.current_stream().record_event()]
+    stream = torch.cuda.Stream()
+    uses = (
+        stream.record_event,
+        lambda: events[0].query(),  # noqa: PLW0108
+        lambda: events[0].synchronize(),  # noqa: PLW0108
+        lambda: stream.wait_event(events[0]),
+        events.clear,
+    )
+    for index, use in enumerate(uses, 1):
+        torch.cuda.set_device(index)
+        use()
+    assert gpus_with_a_context() == [1, 2, 3, 4, 5]
+    with pytest.raises(click.ClickException, match=r"GPU 1 also .* \[2, 3, 4, 5\]"):
+        check_no_other_context(1)
+
+
+def test_each_use_of_another_devices_event_creates_a_context_and_fails_the_job(on_standin):
+    with pytest.raises(click.ClickException, match=r"test_standin.py:\d+: .*creates a context"):
+        on_standin.run(use_an_event_from_other_devices)
     on_standin.hazard_log.unlink()
 
 

@@ -73,9 +73,10 @@ def run_fleet(kind, num_ranks, meeting, fleet):
     nodes, is_single = meeting.nodes, kind in training.SINGLE
     port, rendezvous = meeting.share(f"{kind} ports", free_ports(0, 0))[0]
     variables = {k: x for k, x in os.environ.items() if not k.startswith("PET_")}
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, (str(ROOT), os.getenv("PYTHONPATH"))))
     folder = fleet.folder
     if fleet.is_simulated:
-        variables |= {"PYTHONPATH": str(ROOT), HAZARD_LOG: str(fleet.hazard_log)}
+        variables[HAZARD_LOG] = str(fleet.hazard_log)
         variables.pop("CUDA_VISIBLE_DEVICES", None)
     host = own_host = nodes.address.host
     if is_loopback(nodes.address):

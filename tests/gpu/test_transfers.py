@@ -26,10 +26,10 @@ from tests.support.learner.served_synchronizer import served
 pytestmark = pytest.mark.integration
 
 ORDERING_CALLS = (
-    "self._outward.wait_stream(training)",
-    "training.wait_stream(self._inward)",
-    "loan.owner.wait_event(loan.end)",
-    "sleep_until(self.arrival)",
+    "StreamEvent(training).precede(self._outward)",
+    "upload.precede(training)",
+    "loan.end.precede(loan.owner)",
+    "self.arrival.sleep()",
 )
 
 

@@ -22,6 +22,7 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.harness.contexts import check_no_other_context
 from learner_client import Island, Learner
 
 SINGLE = ("single", "compiled")
@@ -106,13 +107,16 @@ def main(kind, device, address, folder):
         standin.install()
         torch.compiler.set_stance(force_backend="aot_eager")  # Inductor would need Triton.
         device = "cuda"
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
     if device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
+        torch.cuda.set_device(local_rank)
     if kind not in SINGLE:
         dist.init_process_group("nccl" if device == "cuda" else "gloo")
     save_file(
         train(kind, device, width, address), Path(folder, f"rank-{os.environ.get('RANK', '0')}")
     )
+    if device == "cuda":
+        check_no_other_context(local_rank)
     if kind not in SINGLE:
         dist.destroy_process_group()
 

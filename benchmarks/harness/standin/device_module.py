@@ -32,6 +32,7 @@ def fill(kind: str, count: int) -> None:
     vars(getattr(torch, kind)).update(contents)
     if kind == "cuda":
         vars(torch.cuda.random).update(_random_numbers())
+        torch._C._cuda_hasPrimaryContext = lambda x: bool(int(numbers.devices_used) >> x & 1)
         torch.cuda.nvtx.range_push = lambda message: 0
         torch.cuda.nvtx.range_pop = lambda: 0
     for index in range(count):

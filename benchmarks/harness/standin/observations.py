@@ -16,7 +16,7 @@ from benchmarks.harness.standin.native import TORCH
 
 HAZARD_LOG: Final = "STANDIN_HAZARDS"
 """Names a file to which hazards are appended at once, so that those of a killed process count."""
-_INTERNAL: Final = (f"{TORCH}/", f"{Path(__file__).parent}/")
+_INTERNAL: Final = (f"{TORCH}/", f"{Path(__file__).parent}/", "/learner_client/model/events.py")
 
 
 class Numbers(ctypes.Structure):
@@ -33,7 +33,7 @@ class Numbers(ctypes.Structure):
             "memory",  # bytes allocated on the devices
             "peak",
             "pinned",  # bytes, in use or kept for reuse
-            "devices_used",  # a bit for each device that has had an allocation
+            "devices_used",  # a bit for each device with a context, as after an allocation
             "pinned_rate",  # bytes per second
             "pageable_rate",
             "queue_depth",  # pending launches of a stream at which the host blocks
@@ -49,7 +49,7 @@ class Event(NamedTuple):
     Attributes:
         kind: "wait" of the host for the device, "hazard" or "host collective".
         seconds: the length of a wait.
-        place: the innermost file and line outside PyTorch.
+        place: the innermost file and line outside PyTorch and the library's wrapper of events.
         is_library: whether that place is in `learner_client`.
     """
 
@@ -66,7 +66,7 @@ events: Final[list[Event]] = []
 
 
 def hazards() -> list[str]:
-    """Describes each use of memory whose outcome would depend on timing on a real device."""
+    """Describes each race for memory, and each stray context, that a real device would have."""
     return sorted({f"{x.place}: {x.what}" for x in events if x.kind == "hazard"})
 
 
@@ -86,7 +86,7 @@ def library_waits() -> list[Event]:
 def record_event(kind: bytes, what: bytes, seconds: float) -> None:
     """Is called by the C++ half, on the thread that has caused the event."""
     frame = sys._getframe()
-    while frame.f_back and frame.f_code.co_filename.startswith(_INTERNAL):
+    while frame.f_back and any(x in frame.f_code.co_filename for x in _INTERNAL):
         frame = frame.f_back
     parts = frame.f_code.co_filename.split("/")
     event = Event(

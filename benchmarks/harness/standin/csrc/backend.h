@@ -59,16 +59,32 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     if (Block* block = block_of(data)) block->recorded_streams.insert(stream_number(x));
   }
 
-  // An event points to a moment, and is null until it is recorded.
-  static Moment moment_of(void* event) {
+  // A pointer to an event is null until that is recorded.
+  struct Event {
+    int device;
+    Moment moment;
+  };
+
+  // CUDA creates a context on the thread's current device for any use of an event.
+  static Event& use(void* pointer) {
+    Event& event = *static_cast<Event*>(pointer);
+    if (event.device != current_device && create_context()) {
+      notify("hazard", "an event of another device creates a context on the current one", 0);
+    }
+    return event;
+  }
+
+  static Moment moment_of(void* pointer) {
+    if (!pointer) return Moment();
+    Event& event = use(pointer);
     Lock lock(mutex);
-    return event ? *static_cast<Moment*>(event) : Moment();
+    return event.moment;
   }
 
   void record(void** event, const Stream& x, DeviceIndex, c10::EventFlag) const override {
+    if (!*event) *event = new Event{x.device_index()};
+    Moment& moment = use(*event).moment;
     Lock lock(mutex);
-    if (!*event) *event = new Moment;
-    Moment& moment = *static_cast<Moment*>(*event);
     moment = streams[stream_number(x)];
     moment.time = std::max(moment.time, now());
   }
@@ -85,7 +101,7 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
   }
 
   void destroyEvent(void* event, DeviceIndex) const noexcept override {
-    delete static_cast<Moment*>(event);
+    if (event) delete &use(event);
   }
 };
 

@@ -109,7 +109,7 @@ struct DeviceAllocator : c10::Allocator {
                      " bytes");
     numbers->memory += size;
     numbers->peak = std::max(numbers->peak, numbers->memory);
-    numbers->devices_used = int(numbers->devices_used) | 1 << current_device;
+    create_context();
   }
 };
 inline DeviceAllocator device_allocator;

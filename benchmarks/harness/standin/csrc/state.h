@@ -36,6 +36,13 @@ inline thread_local const char* pending_hazard = nullptr;
 
 inline int index_of(Device device) { return device.has_index() ? device.index() : current_device; }
 
+// Returns whether the current device had no context yet.
+inline bool create_context() {
+  Lock lock(mutex);
+  int used = int(numbers->devices_used) | 1 << current_device;
+  return std::exchange(numbers->devices_used, used) != used;
+}
+
 inline bool is_on_device(const Tensor& x) {
   return x.defined() && x.device().type() == device_type;
 }
