@@ -17,9 +17,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 from decoupled_diloco.errors import DilocoError, Reason
 
@@ -133,9 +133,9 @@ class Peer:
     is_unknown: bool = False
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaState:
-    """The state of our store that the election depends on. The driver keeps it current.
+    """The state of our store that the election depends on; see `LeaseCore.on_replica_changed`.
 
     Attributes:
         position: (term, global step) of the newest complete record in our store; (0, 0) for none.
@@ -157,6 +157,16 @@ class ReplicaState:
     leader_seen_at: float | None = None
     may_lead: bool = True
     shards_problem: str = ""
+
+
+class _ReplicaChanges(TypedDict, total=False):
+    position: tuple[int, int]
+    begun_term: int
+    in_sync: bool
+    may_have_lost_rounds: bool
+    leader_seen_at: float | None
+    may_lead: bool
+    shards_problem: str
 
 
 # -- effects -------------------------------------------------------------------------------------
@@ -408,6 +418,10 @@ class LeaseCore:
         since = self._excluded_since.setdefault(reason, now)
         if now >= since + _TIMEOUTS_TO_REFUSAL * self.timeout_s:
             self.refusal = DilocoError(reason, message)
+
+    def on_replica_changed(self, **changes: Unpack[_ReplicaChanges]) -> None:
+        """Takes the fields of `ReplicaState` that have changed. The next poll acts on them."""
+        self.replica = replace(self.replica, **changes)
 
     def on_lease_read(self, reading: LeaseReading, now: float) -> list[Effect]:
         """Handles an answer from the lease store."""

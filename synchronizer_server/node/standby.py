@@ -74,7 +74,7 @@ class StandbyCopy:
                 await self._follow_leader()
         finally:
             await self._stop()
-            self._election.leadership.core.replica.leader_seen_at = None
+            self._election.leadership.core.on_replica_changed(leader_seen_at=None)
 
     async def _follow_leader(self) -> None:
         leadership = self._election.leadership
@@ -156,30 +156,31 @@ class StandbyCopy:
         return ShardedStandbyFragments(shards, self._run, self._set_shards_problem)
 
     def _set_shards_problem(self, problem: str) -> None:
-        self._election.leadership.core.replica.shards_problem = problem
+        self._election.leadership.core.on_replica_changed(shards_problem=problem)
 
     def _changed(self) -> None:
         follower, identity = self._follower, self._election.identity
-        replica = self._election.leadership.core.replica
-        replica.begun_term = max(replica.begun_term, follower.highest_term)
-        if follower.persisted is not None:
-            replica.may_lead = True
-            replica.position = follower.persisted
+        core = self._election.leadership.core
         self._check_for_lost_rounds()
         if follower.streaming:
-            replica.leader_seen_at = self._last_seen_at = self._resources.clock()
+            self._last_seen_at = self._resources.clock()
             if follower.in_sync != identity.in_sync:
                 self._persist(partial(identity.set_in_sync, follower.in_sync))
-            replica.in_sync = follower.in_sync
             self._changes.log("replication", "in sync" if follower.in_sync else "catching up")
-        else:
-            replica.leader_seen_at = None
-            replica.in_sync = identity.in_sync
+        persisted = follower.persisted
+        core.on_replica_changed(
+            begun_term=max(core.replica.begun_term, follower.highest_term),
+            position=persisted or core.replica.position,
+            may_lead=persisted is not None or core.replica.may_lead,
+            leader_seen_at=self._last_seen_at if follower.streaming else None,
+            in_sync=follower.in_sync if follower.streaming else identity.in_sync,
+        )
 
     def _check_for_lost_rounds(self) -> None:
         identity, has_caught_up = self._election.identity, self._follower.has_caught_up
-        replica = self._election.leadership.core.replica
-        replica.may_have_lost_rounds = identity.may_have_lost_rounds and not has_caught_up
+        self._election.leadership.core.on_replica_changed(
+            may_have_lost_rounds=identity.may_have_lost_rounds and not has_caught_up
+        )
         if identity.may_have_lost_rounds and has_caught_up:
             self._persist(identity.mark_complete)
 

@@ -350,7 +350,7 @@ SHARD_MUTANTS = (
            "rebuilt.base)\n                await self._workers.store.submit(write)\n",
            "rebuilt.base)\n"),
     Mutant("elected_with_a_lacking_shard", f"{SERVER}.node.standby",
-           "replica.shards_problem = problem", "replica.shards_problem = ''"),
+           "shards_problem=problem", "shards_problem=''"),
     Mutant("the_leader_stays_without_its_shard", COORDINATOR,
            "replicas.can_hand_over or error.reason in LOST", "error.reason in LOST"),
     Mutant("the_leader_steps_down_while_redis_is_down", f"{SERVER}.replication.replicas",

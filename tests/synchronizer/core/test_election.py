@@ -54,7 +54,7 @@ def leading(term: int = 3, at: float = 0.0) -> LeaseCore:
 def test_in_sync_store_acquires_at_once_above_every_known_term():
     core = make()
     assert core.tick(0.0) == [ReadLease()]
-    core.replica.position = (7, 120)
+    core.on_replica_changed(position=(7, 120))
     core.on_claim(Holder(term=9, leader_id=OTHER))
     core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"mine", "x"}), 0.0)
     assert core.on_lease_read(reading(term=4, in_sync={"mine", "x"}), TIMEOUT_S) == [
@@ -64,7 +64,7 @@ def test_in_sync_store_acquires_at_once_above_every_known_term():
 
 def test_term_begun_in_an_empty_store_is_never_requested_again():
     core = make(num_peers=0)
-    core.replica.begun_term = 3
+    core.on_replica_changed(begun_term=3)
     core.on_lease_read(reading(), 0.0)
     core.on_peers([], 0.0)
     assert core.on_lease_read(reading(), TIMEOUT_S) == [AcquireLease(4)]
@@ -73,7 +73,7 @@ def test_term_begun_in_an_empty_store_is_never_requested_again():
 
 def test_store_missing_rounds_never_acquires():
     core = make()
-    core.replica.position = (3, 20)
+    core.on_replica_changed(position=(3, 20))
     for at in range(100):
         assert core.on_lease_read(reading(term=4, in_sync={"other-store"}), float(at)) == []
     assert "is missing published rounds" in core.why_waiting
@@ -141,7 +141,7 @@ def test_leader_that_refills_an_emptied_lease_store_in_time_stays():
 
 def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
     core = make()
-    core.replica.position = (2, 10)
+    core.on_replica_changed(position=(2, 10))
     core.on_lease_read(reading(), 0.0)
     core.on_peers([Peer(position=(2, 11))], 0.0)
     assert core.on_lease_read(reading(), TIMEOUT_S) == [AskPeers()]
@@ -152,8 +152,8 @@ def test_store_with_more_rounds_goes_first_on_an_emptied_lease_store():
 @pytest.mark.parametrize("answers", [False, True])
 def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: bool):
     core = make()
-    core.replica.in_sync = False
-    core.replica.position = (2, 10)
+    core.on_replica_changed(in_sync=False)
+    core.on_replica_changed(position=(2, 10))
     core.on_lease_read(reading(), 0.0)
     core.on_peers([Peer(position=(2, 9))] if answers else [], 0.0)
     expected = [AcquireLease(3)] if answers else [AskPeers()]
@@ -162,7 +162,7 @@ def test_lagging_store_waits_for_every_peer_on_an_emptied_lease_store(answers: b
 
 def test_standby_does_not_acquire_while_the_leader_replicates():
     core = make()
-    core.replica.leader_seen_at = 9.0
+    core.on_replica_changed(leader_seen_at=9.0)
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 10.0) == []
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 9.0 + TIMEOUT_S) == [
         AcquireLease(2)
@@ -182,7 +182,7 @@ def test_grant_with_a_lost_answer_is_found_at_the_next_poll():
 def test_overtaken_grant_is_not_led():
     core = make()
     core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0)
-    core.replica.position = (2, 50)
+    core.on_replica_changed(position=(2, 50))
     ours = Holder(term=2, leader_id=ME)
     assert core.on_lease_read(reading(ours, term=2, in_sync={"mine"}), 1.0) == []
     assert core.role is Role.FOLLOWING
@@ -244,9 +244,9 @@ def test_one_request_is_in_flight_and_a_lost_one_is_retried():
 
 def test_a_process_that_may_not_lead_waits():
     core = make()
-    core.replica.may_lead = False
+    core.on_replica_changed(may_lead=False)
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 0.0) == []
-    core.replica.may_lead = True
+    core.on_replica_changed(may_lead=True)
     assert core.on_lease_read(reading(term=1, in_sync={"mine"}), 1.0) == [AcquireLease(2)]
 
 
@@ -324,7 +324,7 @@ def test_restarted_leader_lets_its_standby_go_first():
     dead = Holder(term=3, leader_id=OTHER)
     view = reading(dead, term=3, in_sync={"mine", "other-store"})
     follower.on_lease_read(view, 0.0)
-    follower.replica.leader_seen_at = 10.0
+    follower.on_replica_changed(leader_seen_at=10.0)
     restarted.on_lease_read(view, 11.0)
     free = reading(term=3, in_sync={"mine", "other-store"})
     at_end = 10.0 + TIMEOUT_S
@@ -356,7 +356,7 @@ def test_standby_acquires_first_however_long_the_leader_takes_to_restart(stream_
     died_at = 10.0
     for renewed_at, follows_from, tenths in product((9.0, 9.5, 9.9), (0.0, 9.9), range(1, 60)):
         follower, restarted = make(now=follows_from), make(now=died_at + tenths / 10)
-        follower.replica.leader_seen_at = died_at if stream_stays_open else None
+        follower.on_replica_changed(leader_seen_at=died_at if stream_stays_open else None)
         assert first_acquire_at(follower, renewed_at + TIMEOUT_S) <= died_at + TIMEOUT_S
         assert (
             first_acquire_at(restarted, renewed_at + TIMEOUT_S) == died_at + tenths / 10 + TIMEOUT_S
@@ -381,7 +381,7 @@ def test_grant_records_whether_only_our_store_was_in_sync():
 def test_clearing_the_in_sync_set_is_retried_until_confirmed():
     """If the first request is lost, no other store is in sync and none could ever lead."""
     core = leading(term=3)
-    core.replica.may_lead = False
+    core.on_replica_changed(may_lead=False)
     assert core.step_down("the store lost the run", forget=True) == [
         StepDown("the store lost the run")
     ]
@@ -403,21 +403,21 @@ def test_in_sync_set_of_a_later_leader_is_not_cleared():
         core.on_lease_read(reading(Holder(term=4, leader_id=OTHER), term=4, in_sync={"x"}), 1.0)
         == []
     )
-    core.replica.may_lead = False
+    core.on_replica_changed(may_lead=False)
     assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 2.0) == [], "it is over"
 
 
 def test_releasing_the_lease_does_not_clear_the_in_sync_set():
     core = leading(term=3)
     core.step_down("the process stops")
-    core.replica.may_lead = False
+    core.on_replica_changed(may_lead=False)
     assert core.on_lease_read(reading(term=3, in_sync={"mine"}), 1.0) == []
 
 
 def after_a_power_cut(in_sync: set[str] | None) -> LeaseCore:
     """A process of three that has waited out its start, and holds round 10 of term 4."""
     core = make(num_peers=2)
-    core.replica.position, core.replica.may_have_lost_rounds = (4, 10), True
+    core.on_replica_changed(position=(4, 10), may_have_lost_rounds=True)
     core.on_lease_read(reading(term=4, in_sync=in_sync), 0.0)
     return core
 

@@ -35,7 +35,7 @@ def make(*, forced_term: int = 0) -> LeaseCore:
         store_id="mine", leader_id=ME, timeout_s=TIMEOUT_S, num_peers=1, now=0.0,
         forced_term=forced_term,
     )  # fmt: skip
-    core.replica.position = (2, 10)
+    core.on_replica_changed(position=(2, 10))
     return core
 
 
@@ -126,7 +126,7 @@ def test_claim_received_while_persisting_voids_the_promotion():
 
 def test_the_next_process_on_the_store_leads_again_in_a_later_term_while_the_hub_is_away():
     core = make(forced_term=FORCED)
-    core.replica.begun_term = FORCED
+    core.on_replica_changed(begun_term=FORCED)
     assert core.on_no_answer(1.0) == [PersistPromotion(FORCED + 1)]
     assert core.on_promotion_persisted(FORCED + 1) == [Lead(FORCED + 1)]
     core = make(forced_term=FORCED)
@@ -151,17 +151,17 @@ def test_restarted_process_ignores_a_promotion_that_has_ended(what: str):
         assert core.on_claim(Holder(term=FORCED + 1, leader_id=HUB)) == [PersistPromotion(0)]
         expected = [AskPeers()]
     else:
-        core.replica.begun_term = FORCED + 1
+        core.on_replica_changed(begun_term=FORCED + 1)
     assert core.on_lease_read(view, 1.0) == expected
     assert core.role is Role.FOLLOWING
 
 
 def test_promotion_waits_for_a_complete_store_that_can_begin():
     core = make(forced_term=TERM_GAP)
-    core.replica.position = (0, 0)
+    core.on_replica_changed(position=(0, 0))
     assert core.on_no_answer(1.0) == []
     assert "complete copy" in core.why_waiting
-    core.replica.position = (2, 10)
+    core.on_replica_changed(position=(2, 10))
     core.defer_to_peers("DISK_FULL", 1.0)
     assert core.on_no_answer(2.0) == []
     assert "DISK_FULL" in core.why_waiting
@@ -236,8 +236,8 @@ def test_emptied_lease_store_is_not_acquired_after_a_promotion_until_all_peers_a
 def test_lagging_store_asks_a_leading_peer_again_on_an_emptied_lease_store():
     """The peer may have been partitioned since its answer, and have merged more."""
     core = make()
-    core.replica.in_sync = False
-    core.replica.position = (FORCED, 10)
+    core.on_replica_changed(in_sync=False)
+    core.on_replica_changed(position=(FORCED, 10))
     core.on_lease_read(reading(term=0), 0.0)
     leads = Holder(term=FORCED, leader_id="promoted", address="far:1")
     core.on_peers([Peer(position=(FORCED, 10), leads=leads)], 0.0)
@@ -260,7 +260,7 @@ def test_peers_are_asked_for_the_leader_address_while_the_lease_store_is_down():
     core.on_claim(Holder(term=9, leader_id="promoted"))
     assert core.on_no_answer(1.0) == [AskPeers()]
     core.on_peers([], 1.5)
-    core.replica.leader_seen_at = 1.6
+    core.on_replica_changed(leader_seen_at=1.6)
     assert core.on_no_answer(2.0) == [], "it replicates from the leader"
 
 
@@ -285,7 +285,7 @@ def test_promotion_is_refused_when_unsafe_or_unnecessary(
 
 def test_promotion_is_refused_while_a_leader_replicates_or_we_lead():
     core = make()
-    core.replica.leader_seen_at = 1.0
+    core.on_replica_changed(leader_seen_at=1.0)
     for at, reason in ((4.9, Reason.HUB_ANSWERS), (5.0, None)):
         why = promotion_refusal(core, None, [], at, has_cut=True)
         assert (None if why is None else why[0]) == reason
