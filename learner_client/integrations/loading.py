@@ -11,7 +11,7 @@ import os
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
@@ -20,8 +20,9 @@ from learner_client import Island, Learner
 from learner_client.data.leased_data import check_length
 from learner_client.data.order import SampleOrder
 from learner_client.data.prefetching import check_support
-from learner_client.data.sources import SourceCounts, SourceMeter
+from learner_client.data.sources import SourceMeter
 from learner_client.integrations.callback import LearnerCallback
+from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
 from learner_client.private_names import log_warning
 
 if TYPE_CHECKING:
@@ -29,14 +30,6 @@ if TYPE_CHECKING:
 
 _MAX_FILES: Final = 16
 """So many of a stream's files identify it, because each costs a call of the file system."""
-
-
-class _Place(NamedTuple):
-    """The shard that a process reads, the number of shards, and the samples that it has given."""
-
-    shard: int
-    num_shards: int
-    num_trained: int
 
 
 class FleetBatchSampler(Sampler[list[int]]):
@@ -86,7 +79,7 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._meter = SourceMeter(
             f"FleetBatchSampler of {length} with seed {seed}",
             batch_size * batches_per_step,
-            functools.partial(_counts_of, learner),
+            functools.partial(counts_of, learner),
         )
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -115,8 +108,8 @@ class FleetBatchSampler(Sampler[list[int]]):
     def _sharded(self) -> Iterator[list[int]]:
         order = functools.lru_cache(maxsize=1)(SampleOrder)
         while True:  # A new leader may assign a different shard.
-            place = _place_of(self._learner, self._meter)
-            _check_enough(self._length, "samples", place)
+            place = place_of(self._learner, self._meter)
+            check_enough(self._length, "samples", place)
             own = range(place.shard, self._length, place.num_shards)
             if self._position is None:
                 self._position = place.num_trained
@@ -172,21 +165,21 @@ class ShardedStream(IterableDataset[Any]):
                 "least 1 and 0",
             )
         self._source = source
-        self._reader: Learner | Island | LearnerCallback | _Place = learner
+        self._reader: Learner | Island | LearnerCallback | SharePlace = learner
         self._shuffle_buffer = shuffle_buffer
         self._pass: datasets.IterableDataset | None = None
         self._loaded: dict[str, Any] = {}
         self._meter = SourceMeter(
             f"ShardedStream {name}" if name else f"ShardedStream of {source.num_shards} files",
             samples_per_step,
-            functools.partial(_counts_of, learner),
+            functools.partial(counts_of, learner),
             contents=0 if name else _contents_of(source),
             is_shared=True,
         )
 
     def __iter__(self) -> Iterator[Any]:
         place, worker = self._place(), get_worker_info()
-        _check_enough(self._source.num_shards, "files", place)
+        check_enough(self._source.num_shards, "files", place)
         loaded, self._loaded = self._loaded, {}
         num_trained, newest = place.num_trained, self._meter.restart()
         if worker is not None:  # Workers beyond the number of files get no data.
@@ -209,16 +202,16 @@ class ShardedStream(IterableDataset[Any]):
         """Makes the next iteration resume from the position that `state_dict` returned."""
         self._loaded, self._pass = dict(state), None
 
-    def _place(self) -> _Place:
-        if isinstance(self._reader, _Place):
+    def _place(self) -> SharePlace:
+        if isinstance(self._reader, SharePlace):
             return self._reader
-        return _place_of(self._reader, self._meter)
+        return place_of(self._reader, self._meter)
 
-    def _files(self, place: _Place) -> datasets.IterableDataset:
+    def _files(self, place: SharePlace) -> datasets.IterableDataset:
         # Strided, so that islands of different sizes do not overlap.
         return self._source.shard(place.num_shards, place.shard, contiguous=False)
 
-    def _passes(self, place: _Place, loaded: dict[str, Any]) -> Iterator[Any]:
+    def _passes(self, place: SharePlace, loaded: dict[str, Any]) -> Iterator[Any]:
         for epoch in itertools.count(loaded.get("epoch", 0)):
             # Split before shuffling. Learners are in different epochs and must not share files.
             stream = self._files(place)
@@ -264,33 +257,3 @@ def _describe_shard(shard: Any) -> str:  # noqa: ANN401 - a builder may have any
     if hasattr(shard, "to_iterable_dataset"):  # A part of a data set that is already loaded.
         return repr(shard.data.slice(0, 1).to_pylist())
     return ""
-
-
-def _counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
-    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
-    return learner._position.sources, _share_of(reader)[1]
-
-
-def _place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> _Place:
-    counts, num_shares = _counts_of(reader)
-    return _Place(_share_of(reader)[0], num_shares, counts.samples_before(meter, num_shares))
-
-
-def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
-    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
-    if learner.settings.data_mode == "leases":
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            "a stream has no indices to lease; serve data_mode = shards, or use FleetBatchSampler",
-        )
-    is_split_later = isinstance(reader, LearnerCallback) and reader.splits_batches
-    whole = learner.shard, learner.settings.num_learners
-    return whole if is_split_later else learner.rank_shard
-
-
-def _check_enough(number: int, what: str, place: _Place) -> None:
-    if number < place.num_shards:
-        raise UsageError(
-            Reason.CONFIG_CONFLICT,
-            f"{number} {what} for {place.num_shards} shards; each learner and rank needs one",
-        )

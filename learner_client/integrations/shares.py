@@ -1,0 +1,51 @@
+"""Tells this library's data sources which share a rank reads, and where it continues."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client import Island, Learner
+from learner_client.data.sources import SourceCounts, SourceMeter
+from learner_client.integrations.callback import LearnerCallback
+
+
+class SharePlace(NamedTuple):
+    """The shard that a process reads, the number of shards, and the samples that it has given."""
+
+    shard: int
+    num_shards: int
+    num_trained: int
+
+
+def counts_of(reader: Learner | Island | LearnerCallback) -> tuple[SourceCounts, int]:
+    """Returns the counts of the reader's sources, and the number of shares."""
+    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
+    return learner._position.sources, _share_of(reader)[1]
+
+
+def place_of(reader: Learner | Island | LearnerCallback, meter: SourceMeter) -> SharePlace:
+    """Returns the reader's place in a source. Raises ``CONFIG_CONFLICT`` if data is leased."""
+    counts, num_shares = counts_of(reader)
+    return SharePlace(_share_of(reader)[0], num_shares, counts.samples_before(meter, num_shares))
+
+
+def _share_of(reader: Learner | Island | LearnerCallback) -> tuple[int, int]:
+    learner = reader.learner if isinstance(reader, LearnerCallback) else reader
+    if learner.settings.data_mode == "leases":
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            "a stream has no indices to lease; serve data_mode = shards, or use FleetBatchSampler",
+        )
+    is_split_later = isinstance(reader, LearnerCallback) and reader.splits_batches
+    whole = learner.shard, learner.settings.num_learners
+    return whole if is_split_later else learner.rank_shard
+
+
+def check_enough(number: int, what: str, place: SharePlace) -> None:
+    """Raises ``CONFIG_CONFLICT`` if some share would be empty."""
+    if number < place.num_shards:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{number} {what} for {place.num_shards} shards; each learner and rank needs one",
+        )
