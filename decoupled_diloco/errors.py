@@ -321,6 +321,10 @@ class DilocoError(Exception):
         self.message = message
         self.details = {key: str(value) for key, value in details.items()}
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Lets Ray or a process pool pass the error on. The default would call ``__init__``."""
+        return type(self).__new__, (type(self), *self.args), vars(self)
+
     @property
     def entry(self) -> Entry:
         """The catalogue's entry for this reason."""

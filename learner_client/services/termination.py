@@ -28,6 +28,8 @@ _MARK_S: Final = 1.0
 
 _handlers: list[Termination] = []
 _meetings: list[Callable[[], None]] = []
+_hosted_scripts: list[threading.Event] = []
+"""The end of a script that runs on a thread of another program; see `hosted`."""
 _forking = threading.local()
 _count = SignalCount()
 _requested = threading.Lock()
@@ -111,6 +113,25 @@ def is_requested() -> bool:
     return _requested.locked()
 
 
+def is_training() -> bool:
+    """Whether a learner of this process has joined, and would save its state after a request."""
+    return any(x.timeout_s for x in tuple(_handlers))
+
+
+@contextlib.contextmanager
+def hosted() -> Iterator[None]:
+    """Declares that the block is the whole script, in a process that another program owns.
+
+    A request then ends only the block. The process is terminated if that outlasts the stop timeout.
+    """
+    has_ended = threading.Event()
+    _hosted_scripts[:] = [has_ended]
+    try:
+        yield
+    finally:
+        has_ended.set()
+
+
 def stop_signal() -> str:
     """Returns ``SIGTERM`` or ``SIGINT`` if one came during training, or else an empty string.
 
@@ -153,32 +174,45 @@ def _on_sigterm(_number: int, _frame: FrameType | None) -> None:
 
 
 def _terminate(handlers: tuple[Termination, ...]) -> None:
+    is_spared = False
     try:
         if timeout_s := max((x.timeout_s for x in handlers), default=0.0):
             for handler in handlers:
                 handler.drain()
-            _wait_for_script(timeout_s)
+            is_spared = _wait_for_script(timeout_s) and bool(_hosted_scripts)
         for handler in tuple(_handlers):
             handler.leave()
     finally:
-        # signal.signal would refuse to run outside the main thread.
-        ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
-        signal.raise_signal(signal.SIGTERM)
-        # The kernel ignores the default action for process 1 of a container.
-        os._exit(EXIT_TERMINATED)
+        if not is_spared:
+            _end_process()
 
 
-def _wait_for_script(timeout_s: float) -> None:
-    """Waits for the main thread, then for other threads and ranks, which may still be saving."""
-    deadline = time.monotonic() + timeout_s
-    threading.main_thread().join(timeout_s)
-    if threading.main_thread().is_alive():
+def _end_process() -> None:
+    # signal.signal would refuse to run outside the main thread.
+    ctypes.CDLL(None).signal(int(signal.SIGTERM), None)
+    signal.raise_signal(signal.SIGTERM)
+    # The kernel ignores the default action for process 1 of a container.
+    os._exit(EXIT_TERMINATED)
+
+
+def _wait_for_script(timeout_s: float) -> bool:
+    """Returns whether the script has ended in time."""
+    has_ended = _hosted_scripts[0].wait(timeout_s) if _hosted_scripts else _join_threads(timeout_s)
+    if not has_ended:
         _LOG.warning(
             "the script has not ended %g s after SIGTERM and is terminated; if it needs longer to "
             "save its state, raise DILOCO_STOP_TIMEOUT_S and the launcher's grace period",
             timeout_s,
         )
-        return
+    return has_ended
+
+
+def _join_threads(timeout_s: float) -> bool:
+    """Waits for the main thread, then for other threads and ranks, which may still be saving."""
+    deadline = time.monotonic() + timeout_s
+    threading.main_thread().join(timeout_s)
+    if threading.main_thread().is_alive():
+        return False
     for thread in threading.enumerate():
         if not thread.daemon and thread is not threading.current_thread():
             thread.join(max(deadline - time.monotonic(), 0.0))
@@ -188,6 +222,7 @@ def _wait_for_script(timeout_s: float) -> None:
         thread = threading.Thread(target=meet, name="diloco-last-meeting", daemon=True)
         thread.start()
         thread.join(max(deadline - time.monotonic(), 0.0))
+    return True
 
 
 class _Listener:
