@@ -349,6 +349,7 @@ lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv $(LAYER) --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-torchtitan --layer torchtitan --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-engines --layer engines --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-ray --layer ray --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs --lock
 
 .PHONY: clean

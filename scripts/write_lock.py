@@ -4,7 +4,7 @@
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
 The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
 needs an older ``datasets`` than they do, and has another (--torchtitan). So have DeepSpeed and
-Megatron-Core (--engines), and the site (--docs).
+Megatron-Core (--engines), Ray (--ray) and the site (--docs).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 LAYERS = {
     name: ROOT / f"requirements/{name}.lock"
-    for name in ("integrations", "torchtitan", "engines", "docs")
+    for name in ("integrations", "torchtitan", "engines", "ray", "docs")
 }
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ENGINES = ("deepspeed", "megatron")
-LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES)
+LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES, "ray")
 ALWAYS = ("setuptools",)
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
@@ -68,6 +68,9 @@ def wanted_by_layer(layer: str) -> list[str]:
         return list(project["dependency-groups"]["docs"])
     if layer == "torchtitan":
         return [*project["project"]["dependencies"], *extras["torchtitan"]]
+    if layer == "ray":
+        schemas = project["dependency-groups"]["scheduler-tests"]
+        return [*project["project"]["dependencies"], *extras["ray"], *schemas]
     if layer == "engines":
         return [
             *project["project"]["dependencies"],
