@@ -116,7 +116,8 @@ class Learner(Participant):
         tokenizer: a tokenizer or processor of transformers. Exports contain that of the run's
             first learner.
         join_timeout_s: seconds that joining may go without progress. It does not expire while
-            the parameters or a peer's state are being transferred. None waits forever.
+            the parameters or a peer's state are being transferred, or while the synchronizer loads
+            its store. None waits forever.
         automatic: what the learner does by itself: ``all``, ``declared`` (no guesses about the
             script) or ``none``, followed by any ``+NAME`` or ``-NAME``; see docs/automatic.md. It
             applies after ``DILOCO_AUTOMATIC``, whose default is ``all``.

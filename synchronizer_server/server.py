@@ -82,6 +82,7 @@ from synchronizer_server.tape.recording import TapeOptions
 logger = logging.getLogger(__name__)
 
 _MIN_KEY_BYTES: Final = 16
+_LONG_LOAD_S: Final = 2.0
 
 
 class Server:
@@ -175,6 +176,7 @@ class Server:
             scratch=settings.store,
             uploads=uploads,
             scrub=scrubber.scrub,
+            num_loaded=lambda: store.num_loaded + (shards.num_loaded if shards else 0),
             tape=_tape_options(settings),
             record_settings=lambda: store.originals.update(
                 record_settings(settings.store, self._run)
@@ -351,7 +353,12 @@ class Server:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stopping.set)
-        works = self._fail_health_on_stop(ports), delay.run(), scrubber.run()
+        works = (
+            self._fail_health_on_stop(ports),
+            _answer_during_load(ports, resources),
+            delay.run(),
+            scrubber.run(),
+        )
         beside = [asyncio.ensure_future(work) for work in works]
         try:
             await node.run(self._stopping, serve, resharding.run)
@@ -408,6 +415,16 @@ class Server:
             is_serving=lambda: not self._stopping.is_set(),
             insecure=self._is_page_open,
         )
+
+
+async def _answer_during_load(ports: Ports, resources: Resources) -> None:
+    """Opens the ports during a long load, so that joining learners see it advance.
+
+    After a short one, a synchronizer without peers serves the calls that have waited at its port.
+    """
+    while not resources.num_loaded():  # noqa: ASYNC110 - the delay is the purpose
+        await asyncio.sleep(_LONG_LOAD_S)
+    await ports.start(is_ready=False)
 
 
 async def serve_shard(settings: ServerSettings) -> int:

@@ -14,6 +14,7 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import UpdateName
 from learner_client.core.progress import ProgressMeter, Reminder, Watchdog
 from learner_client.sync.link import LearnerLink
+from learner_client.transport.leaders import LeaderSearch
 
 T = TypeVar("T")
 
@@ -22,21 +23,26 @@ _FOLLOW_S: Final = 2.0
 _LOG = logging.getLogger("learner_client")
 
 
-async def follow(link: LearnerLink) -> None:
-    """Until the learner has joined, logs the progress, and counts that of the run's seed."""
+async def follow(link: LearnerLink, search: LeaderSearch) -> None:
+    """Until the learner has joined, logs the progress, and counts that of a seed or a load."""
     exchange = link.exchange
     name = link.identity.learner_id
     reminder = Reminder(link.runtime.clock)
     seed: pb.SeedProgress | None = pb.SeedProgress()
+    search.loads.on_advance = exchange.join_progress.advance
     while link.runtime.has_time:
+        num_chunks = link.routes.num_chunks
         await link.runtime.sleep(_FOLLOW_S)
         if exchange.synced.done():
             return
         if exchange.layout is None:
             continue
-        if (before := seed) is not None:
-            with contextlib.suppress(DilocoError):  # The learner's own streams report that.
+        if seed is not None or link.routes.num_chunks == num_chunks:
+            before = seed or pb.SeedProgress()
+            try:
                 seed = await _ask_for_seed(link)
+            except DilocoError as error:  # The learner's own streams report it.
+                search.loads.observe(search.leadership.current, error)
             if seed is not None and seed.learner_id and seed.mark != before.mark:
                 exchange.join_progress.advance()
         if not reminder.is_due():

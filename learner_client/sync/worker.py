@@ -178,7 +178,7 @@ class Worker:
             )
         )
         buffers = self._loop.create_task(self._buffers.run(link))
-        joining = self._loop.create_task(join_wait.follow(link))
+        joining = self._loop.create_task(join_wait.follow(link, self._search))
         try:
             await asyncio.wait((work, stop), return_when=asyncio.FIRST_COMPLETED)
             await self._buffers.flush(link)

@@ -23,6 +23,7 @@ from learner_client.core.leadership import Answer, Leadership, Move, Stall
 from learner_client.core.retry import REJOIN, is_fatal
 from learner_client.transport.base import Transport
 from learner_client.transport.grpc import GrpcTransport
+from learner_client.transport.loading import LoadWatcher, number_in
 from learner_client.transport.runtime import Runtime
 from learner_client.transport.switching import SwitchingTransport
 from learner_client.transport.tasks import cancel
@@ -35,7 +36,6 @@ ASK_DEADLINE_S: Final = 3.0
 _ASK_INTERVAL_S: Final = 0.5
 _LINGER_S: Final = 0.5
 _LOOKS_PER_LEASE: Final = 4
-_MAX_TERM_DIGITS: Final = 18
 _CREDENTIAL_ERRORS: Final = frozenset(
     {Reason.TLS_FAILED, Reason.UNAUTHENTICATED, Reason.CERTIFICATE_EXPIRED}
 )
@@ -113,6 +113,7 @@ class LeaderSearch:
         self.relay: Callable[[Transport], Awaitable[None]] | None = None
         self._name = name
         self._runtime = runtime or Runtime()
+        self.loads = LoadWatcher(name, self._runtime.clock)
         self._run_id = run_id
         self._security = security if connect is None else Security(insecure=True)
         self._may_learn = transport is None
@@ -172,6 +173,7 @@ class LeaderSearch:
 
         A fatal error from a stale leader, such as FENCED, becomes NOT_LEADING.
         """
+        self.loads.observe(self.leadership.current, error)
         error_term = self._term_of(error)
         self._learn(error.details.get("addresses", "").split(","))
         leadership = self.leadership
@@ -394,15 +396,14 @@ class LeaderSearch:
             detail=str(error.reason),
         )
         self._learn(error.details.get("addresses", "").split(","))
+        self.loads.observe(address, error)
         return Probe(answer=answer, run=None, error=error, calls=calls)
 
     def _term_of(self, error: DilocoError) -> int | None:
         """Returns the term that an error reports for this run, or None."""
-        text = error.details.get("term", "")
-        is_number = text.isascii() and text.isdigit() and len(text) <= _MAX_TERM_DIGITS
-        if not is_number or not self._is_of_our_run(error.details.get("run_id", "")):
+        if not self._is_of_our_run(error.details.get("run_id", "")):
             return None
-        return int(text)
+        return number_in(error, "term")
 
 
 async def _answers(tasks: Sequence[asyncio.Task[Probe]]) -> list[Probe]:

@@ -7,6 +7,7 @@ import logging
 import os
 import random
 from collections.abc import Sequence
+from functools import partial
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
@@ -47,7 +48,8 @@ def wait_for_settings(
     Args:
         address: ``host:port`` of the synchronizer, or several as a sequence or separated by commas.
             Defaults to ``DILOCO_ADDRESS``.
-        timeout_s: seconds to keep trying. None waits forever.
+        timeout_s: seconds to keep trying. They begin anew whenever a synchronizer has loaded more
+            of its store. None waits forever.
         security: TLS and authentication settings. Defaults to the ``DILOCO_*`` variables.
 
     Raises:
@@ -64,7 +66,8 @@ async def _wait(
     search = LeaderSearch(address, name="settings", security=security)
     backoff, last = Backoff(), None
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s) as deadline:
+            search.loads.on_advance = partial(_extend, deadline, timeout_s)
             while True:
                 try:
                     return settings_from_proto((await search.find()).settings)
@@ -81,3 +84,8 @@ async def _wait(
         ) from None
     finally:
         await search.transport.aclose()
+
+
+def _extend(deadline: asyncio.Timeout, timeout_s: float | None) -> None:
+    if timeout_s is not None and not deadline.expired():
+        deadline.reschedule(asyncio.get_running_loop().time() + timeout_s)

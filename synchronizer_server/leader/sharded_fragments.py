@@ -206,7 +206,11 @@ class ShardedFragments:
         """Returns the connection to the shards. Raises DilocoError UNAVAILABLE without one."""
         if self.group is None:
             why = self._deps.core.state.shards_problem or _CONNECTING
-            raise DilocoError(Reason.UNAVAILABLE, f"waiting for the synchronizer's shards: {why}")
+            raise DilocoError(
+                Reason.UNAVAILABLE,
+                f"waiting for the synchronizer's shards: {why}",
+                num_loaded=self._shards.num_loaded,
+            )
         return self.group
 
     async def serving(self) -> Group:

@@ -44,6 +44,9 @@ async def watch(engine: Engine, request: pb.WatchRequest) -> AsyncIterator[pb.Wa
     if request.asks_for_seed and not is_seeded:
         yield pb.WatchResponse(seed_progress=_seed_progress(engine))
         return
+    if request.asks_for_seed:
+        engine.fragments.check_serving()  # Its error shows a joining learner the shards' progress.
+        return
     if request.reader_id and is_seeded and engine.fragments.keeps_cuts and not engine.closed:
         yield pb.WatchResponse(cut=await engine.cuts.lend(request, engine.clock_message()))
         return

@@ -74,6 +74,7 @@ class Resources:
         scratch: the folder of the copies that are kept for readers; None keeps them in memory.
         uploads: sends snapshots to object storage; None if they stay on disk.
         scrub: checks the store's files and repairs them from memory; None if it has no files.
+        num_loaded: counts the fragments and ranges that the store and the shards have loaded.
         tape: how the tape is recorded; None for no tape.
         record_settings: writes the run's settings into the store. Called once the store has
             loaded, so that a damaged one is left as it is.
@@ -104,6 +105,7 @@ class Resources:
     scratch: Path | None = None
     uploads: SnapshotUploads | None = None
     scrub: Callable[[], Awaitable[None]] | None = None
+    num_loaded: Callable[[], int] = lambda: 0
     tape: TapeOptions | None = None
     record_settings: Callable[[], None] = lambda: None
     on_other_settings: Callable[[RunSettings], None] | None = None

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
@@ -68,6 +68,9 @@ class Node:
             board.not_leading, board.follower_status = self.not_leading, self._copy.status
             board.promote, board.on_claim = self._promotion.promote, election.leadership.on_claim
             board.key = election.key
+        else:
+            board.not_leading = self._starting
+            board.follower_status = self._refuse_status
         self._serve: Callable[[], Awaitable[None]]
         self.assembled: Assembled | None = None
         self._ended: Engine | None = None  # keeps the last term's states for a repair
@@ -303,7 +306,18 @@ class Node:
             term=claim.term if claim else 0,
             leader_id=claim.leader_id if claim else "",
             addresses=",".join(addresses),
+            num_loaded=self._resources.num_loaded(),
         )
+
+    def _starting(self) -> DilocoError:
+        return DilocoError(
+            Reason.STARTING,
+            "the synchronizer is loading its store; try again",
+            num_loaded=self._resources.num_loaded(),
+        )
+
+    def _refuse_status(self) -> NoReturn:
+        raise self._starting()
 
 
 async def _step_down_for(fragments: Fragments, leadership: Leadership) -> None:

@@ -91,13 +91,21 @@ class Ports:
         self._next_check: asyncio.TimerHandle | None = None
         self._next_count: asyncio.TimerHandle | None = None
         self._is_full = False
+        self._starting = asyncio.Lock()
+        self._has_started = False
 
-    async def start(self) -> None:
-        """Starts serving on all ports."""
-        self._check_certificates()
-        self._check_open_files()
-        for server in self._servers:
-            await server.start()
+    async def start(self, *, is_ready: bool = True) -> None:
+        """Opens all ports, once. Without ``is_ready``, health checks fail until `set_health`."""
+        async with self._starting:
+            if self._has_started:
+                return
+            if not is_ready:
+                await self.set_health(serving=False)
+            self._check_certificates()
+            self._check_open_files()
+            for server in self._servers:
+                await server.start()
+            self._has_started = True
 
     async def set_health(self, *, serving: bool) -> None:
         """Sets the status that health checks report."""

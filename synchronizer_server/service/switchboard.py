@@ -27,7 +27,8 @@ class Switchboard:
         admin: the leader's admin service; None likewise.
         replication: serves standbys; None if no standby is expected.
         not_leading: builds the error for calls that arrive while this process does not lead.
-        follower_status: returns the status of a process that does not lead.
+        follower_status: returns the status of a process that does not lead. It raises STARTING if
+            that process has no peers, and so no status yet.
         promote: handles a forced promotion; None if this synchronizer has no peers.
         on_claim: receives a leadership claim that a peer relays.
         key: signs the status for peers; empty if there are none.
@@ -149,7 +150,10 @@ class SwitchedAdmin(_Switched, admin_pb2_grpc.AdminServiceServicer):
         if nonce and len(nonce) != NONCE_BYTES:
             await refuse(context, malformed(f"a nonce of {len(nonce)} bytes, not {NONCE_BYTES}"))
         if board.admin is None:
-            status = board.follower_status()
+            try:
+                status = board.follower_status()
+            except DilocoError as error:
+                await refuse(context, error)
         else:
             status = await board.admin.GetStatus(request, context)
         if nonce and board.key:

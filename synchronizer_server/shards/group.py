@@ -125,6 +125,11 @@ class Shards:
         """The most parts of a range that every shard takes. Those of release 0.2.0 take none."""
         return min(view.info.max_parts for view in self.views)
 
+    @property
+    def num_loaded(self) -> int:
+        """The ranges that the shards have loaded for the current connection; 0 without one."""
+        return sum(view.info.num_loaded for view in self.views)
+
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Group]:
         """Connects to all shards for the duration of the block.
@@ -145,6 +150,7 @@ class Shards:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             for link in group.links:
+                link.view.info.num_loaded = 0
                 await link.close_channels()
 
     def _dial(self, address: str, purpose: str) -> grpc.aio.Channel:

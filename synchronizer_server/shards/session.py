@@ -126,6 +126,7 @@ class Shard:
         info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
         info.keeps_cuts = info.can_skip_flattening = True
         info.cores, info.has_c_kernels = self._cores, backend.IMPLEMENTATION == "C"
+        info.num_loaded = 0 if self.session is None else self.session.num_loaded
         return info
 
     @property
@@ -205,6 +206,7 @@ class Session(Obeying):
         rounds: its pushes and sums; None until the run is described.
         exchange: moves the parts of matrices to and from the other shards.
         has_committed: whether the synchronizer has named the versions of a durable record.
+        num_loaded: ranges that were loaded or restored before that, which may take minutes.
     """
 
     def __init__(self, shard: Shard, hello: pb.ShardHello) -> None:
@@ -216,6 +218,7 @@ class Session(Obeying):
         self._extras: dict[str, ExtraConnections] = {}
         self._described_or_ended = asyncio.Event()
         self.has_committed = False
+        self.num_loaded = 0
         self.exchange = MatrixExchange(hello, shard.workers, self._read_from)
         self.rounds: Rounds | None = None
 
@@ -364,6 +367,8 @@ class Session(Obeying):
                     digests[fragment] = (await ranges.load(fragment, version, copy)).slab_digests()
                 except DilocoError as error:
                     raise self._explained(error) from error
+                if not self.has_committed:
+                    self.num_loaded += 1
             if order.syncs:
                 await self._shard.workers.store.submit(store.sync)
             for fragment in versions if is_recorded else ():
@@ -418,6 +423,7 @@ class Session(Obeying):
         snapshot = await self._open_snapshot(order.folder, order.num_shards)
         await self.bind()
         await ranges.restore(order.fragment, version_from(order.version), snapshot)
+        self.num_loaded += 1
         return pb.ControlResponse()
 
     async def _open_snapshot(self, folder: pb.SnapshotFolder, num_shards: int) -> SnapshotRanges:

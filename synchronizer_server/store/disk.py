@@ -132,6 +132,7 @@ class DiskStore(RoundStore):
 
     Attributes:
         originals: the small files that `checks` covers. Others add theirs, in the store's runner.
+        num_loaded: fragments that it has loaded or moved in. Any thread may read it.
 
     Raises:
         DilocoError: ``STORE_LOCKED`` when another process writes there, ``STORAGE_FAILED``,
@@ -180,6 +181,7 @@ class DiskStore(RoundStore):
         # The tip's states, for repairs. Weak, or a standby that catches up would hold two models.
         self._states = weakref.WeakValueDictionary[int, FragmentState]()
         self.originals: Originals = {}
+        self.num_loaded = 0
         self._curves_lock = threading.Lock()
         make_directory(self._paths.directory)
         self._lock = WriterLock(self._paths.lock, lambda: bool(self._paths.records()))
@@ -239,7 +241,9 @@ class DiskStore(RoundStore):
         self._logs.start(None)
         self._states.clear()
         self.read_run()  # reports another run's store, or a missing description, first
-        self._kept, fragments = load_lineage(self._paths, self._run_id, in_memory=in_memory)
+        self._kept, fragments = load_lineage(
+            self._paths, self._run_id, in_memory=in_memory, on_fragment=self._count_loaded
+        )
         self._loaded = True
         self._unsynced = set()
         if (tip := self._tip) is None:
@@ -251,6 +255,9 @@ class DiskStore(RoundStore):
         if not tip.forced:  # an earlier process may have left it unsynced
             self._unsynced = {self._record_path(tip.record), *self._fragment_paths(tip)}
         return tip.record, fragments
+
+    def _count_loaded(self) -> None:
+        self.num_loaded += 1
 
     @property
     def _tip(self) -> Envelope | None:
@@ -423,6 +430,7 @@ class DiskStore(RoundStore):
             log, parts = checkpoint_of(checkpoint_id(record, fragment), read(fragment), record)
             self._files.write(log.checkpoint, parts, sync=True)
             logs.append(log)
+            self._count_loaded()
         self._replace_tip(self._envelope(record, logs, 1, forced=True))
 
     def _replace_tip(self, envelope: Envelope) -> None:

@@ -19,9 +19,11 @@ logger = logging.getLogger(__name__)
 
 
 def load_lineage(
-    paths: StorePaths, run_id: str, *, in_memory: bool = True
+    paths: StorePaths, run_id: str, *, in_memory: bool, on_fragment: Callable[[], None]
 ) -> tuple[list[Envelope], Mapping[int, FragmentState]]:
     """Reads the lineage of the highest term that has a record.
+
+    It calls ``on_fragment`` after each fragment that it has read.
 
     Returns:
         The readable records, oldest first, up to the newest complete one, and that one's
@@ -39,7 +41,15 @@ def load_lineage(
 
     def load(envelope: Envelope) -> Mapping[int, FragmentState]:
         stored = StoredFragments(envelope, paths.file)
-        return dict(stored) if in_memory else stored.checked()
+        if envelope.num_shards > 1:  # The shards read the files, and count them.
+            return dict(stored) if in_memory else stored
+        states = {}
+        for fragment in stored:
+            states[fragment] = stored[fragment]
+            if not in_memory:
+                states.clear()
+            on_fragment()
+        return states if in_memory else stored
 
     with storage_errors(paths.directory):
         envelopes = {file: x for file in files for x in readable([file], decode)}

@@ -9,11 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.security.credentials import PLAINTEXT
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.core.progress import ProgressMeter
 from learner_client.sync import join_wait
 from learner_client.sync.routes import Routes
+from learner_client.transport import run_info
+from learner_client.transport.leaders import LeaderSearch
 from tests.support.scripted.environment import run_in_virtual_time
 
 
@@ -61,11 +65,42 @@ def test_join_outlasts_its_timeout_only_while_the_seed_of_another_advances(num_a
             identity=SimpleNamespace(learner_id="a"),
             runtime=SimpleNamespace(has_time=True, clock=clock, sleep=asyncio.sleep),
             transport=SimpleNamespace(watch=watch),
+            routes=SimpleNamespace(num_chunks=0),
         )
-        task, began = asyncio.create_task(join_wait.follow(link)), clock()
+        search = LeaderSearch("", name="a", transport=lambda: link.transport)
+        task, began = asyncio.create_task(join_wait.follow(link, search)), clock()
         with pytest.raises(TimeoutError):
             await join_wait.await_for(synced, meter, 10.0)
         assert 10.0 <= clock() - began - 2.0 * num_advances <= 12.0
         task.cancel()
+
+    run_in_virtual_time(main())
+
+
+@pytest.mark.parametrize(
+    ("count_at", "last_advance_s"),
+    [
+        pytest.param(lambda s: min(s, 100), 100, id="hangs"),
+        pytest.param(lambda s: min(s % 35, 30), 30, id="keeps dying"),
+        pytest.param(lambda s: f"-{s}", 0, id="no count"),
+    ],
+)
+def test_wait_for_settings_outlasts_its_timeout_only_while_a_load_advances(
+    monkeypatch, count_at, last_advance_s
+):
+    async def main():
+        clock = asyncio.get_running_loop().time
+        began = clock()
+
+        async def get_run(_request):
+            raise DilocoError(Reason.STARTING, "loading", num_loaded=count_at(int(clock() - began)))
+
+        calls = SimpleNamespace(get_run=get_run, aclose=lambda: asyncio.sleep(0))
+        monkeypatch.setattr(
+            "learner_client.transport.leaders.GrpcTransport", lambda *_, **__: calls
+        )
+        with pytest.raises(DilocoError, match="loading"):
+            await run_info._wait("127.0.0.1:1", 10.0, security=PLAINTEXT)
+        assert 10.0 <= clock() - began - last_advance_s <= 12.0
 
     run_in_virtual_time(main())

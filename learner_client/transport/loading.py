@@ -1,0 +1,53 @@
+"""Follows synchronizers that are loading their stores, so that a join waits for them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from learner_client.core.progress import Reminder
+
+_LOG = logging.getLogger("learner_client")
+_MAX_DIGITS: Final = 18
+
+
+def number_in(error: DilocoError, key: str) -> int | None:
+    """Returns a detail of a peer's error, or None unless it is a whole number."""
+    text = error.details.get(key, "")
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else None
+
+
+class LoadWatcher:
+    """Reads the count of loaded fragments in the errors of synchronizers that cannot serve yet.
+
+    Only a new highest count is an advance, so a process that keeps dying in its load keeps no
+    learner waiting. Releases before 0.6.0 send no count.
+
+    Args:
+        name: the caller's name, for log lines.
+        clock: returns monotonic seconds.
+
+    Attributes:
+        on_advance: called when a load has advanced.
+    """
+
+    def __init__(self, name: str, clock: Callable[[], float]) -> None:
+        self._name = name
+        self._reminder = Reminder(clock)
+        self._highest: dict[tuple[str, Reason], int] = {}
+        self.on_advance: Callable[[], None] = lambda: None
+
+    def observe(self, address: str, error: DilocoError) -> None:
+        """Takes any error of the synchronizer at an address."""
+        key = address, error.reason  # A leader counts only the ranges of its shards.
+        before = self._highest.get(key, 0)
+        count = number_in(error, "num_loaded") or 0
+        if count <= before:
+            return
+        self._highest[key] = count
+        self.on_advance()
+        # The first count may be that of a standby whose load ended long ago.
+        if before and self._reminder.is_due():
+            _LOG.info("%s: the synchronizer at %s is still loading the model", self._name, address)
