@@ -114,7 +114,7 @@ class ExtraConnections:
     ) -> None:
         self._control, self._connect, self._wanted = control, connect, connections
         self.round_trip_s = math.inf
-        self._number: int | None = 1 if connections == 1 else None
+        self._number = 1 if connections == 1 else 0  # 0 until it is negotiated
         self._opened: list[ExtraConnection] = []
         self._turns = itertools.count()
         self._takes_any_stream = False
@@ -131,6 +131,15 @@ class ExtraConnections:
         extras = cls(control, bulk, 0)
         extras._owns_control = True
         return extras
+
+    def adopt(self, round_trip_s: float) -> None:
+        """Takes the place of the probes, for a caller that has measured the link itself.
+
+        The server must have offered stripes for any stream.
+        """
+        self.round_trip_s = round_trip_s
+        self._takes_any_stream = True
+        self._set_number(connections_for(round_trip_s))
 
     def separate(self) -> ExtraConnections:
         """Returns other connections to the same server. The caller must close them."""
@@ -154,9 +163,9 @@ class ExtraConnections:
         """
         if num_bytes < MIN_STRIPED_BYTES or self._wanted == 1 or not striping.most:
             return []
-        if self._number is None or asks_again:
+        if not self._number or asks_again:
             try:
-                self._number = await self._negotiate()
+                self._set_number(await self._negotiate())
             except DilocoError:
                 return []  # The main stream reports the error, if it lasts.
         if self._is_closed or (striping.needs_any_stream and not self._takes_any_stream):
@@ -183,10 +192,13 @@ class ExtraConnections:
             number = max(min(self._wanted or connections_for(self.round_trip_s), offered), 1)
             if number == 1:
                 break
+        return number
+
+    def _set_number(self, number: int) -> None:
         if number > 1 and number != self._number:
             text = "sending large payloads over %d connections; the round trip takes %.0f ms"
             _LOG.info(text, number, 1000 * self.round_trip_s)
-        return number
+        self._number = number
 
     async def _probe(self) -> int:
         """Measures one round trip, and returns the connections that the synchronizer allows."""

@@ -229,13 +229,18 @@ class Follower:
 
     async def _stream(self, call: Call, address: str, highest: Claim | None) -> None:
         self._stripes = DownloadStripes(STANDBY)
+        clock = asyncio.get_running_loop().time
+        called_at = clock()
         try:
             async with asyncio.timeout(FIRST_MESSAGE_TIMEOUT_S):
                 handshake, leader = self._challenged(await self._read(call))
+                challenged_at = clock()
                 await self._write(call, pb.ReplicateRequest(hello=self._hello(handshake, highest)))
                 first = await self._read(call)
         except TimeoutError:
             raise DilocoError(Reason.UNAVAILABLE, "the leader does not answer") from None
+        # The first exchange includes connecting, and the second a description that may be long.
+        round_trip_s = min(challenged_at - called_at, clock() - challenged_at)
         if first.WhichOneof("kind") != "run":
             raise malformed("the leader did not answer the hello with the run")
         support = await self._begin(first.run, handshake, highest, leader)
@@ -250,18 +255,18 @@ class Follower:
         if support.takes_progress:
             jobs.append(self._progress.run(report, self._settings.lease_timeout_s))
         if support.offers_stripes:
-            jobs.append(self._open_stripes(address))
+            jobs.append(self._open_stripes(address, round_trip_s))
         await first_of(*jobs)
 
-    async def _open_stripes(self, address: str) -> None:
+    async def _open_stripes(self, address: str, round_trip_s: float) -> None:
         """Opens stripes once large tensors cross a long link. Records never wait for that."""
         await self._large_tensor.wait()
         extras = ExtraConnections.to(address, self._security, self._opener)
         async with contextlib.aclosing(extras), contextlib.aclosing(self._stripes):
-            while True:
-                self._large_tensor.clear()
-                self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, ANY_STREAM))
-                await self._large_tensor.wait()
+            # During each round trip of a probe, the main stream would carry 4 MB alone.
+            extras.adopt(round_trip_s)
+            self._stripes.open(await extras.choose(MIN_STRIPED_BYTES, ANY_STREAM))
+            await asyncio.Future()  # The stripes end with the stream.
 
     async def _receive(self, call: Call, due: asyncio.Queue[_Received]) -> None:
         while True:

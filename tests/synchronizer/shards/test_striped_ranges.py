@@ -171,7 +171,11 @@ async def train_until(optimizer, condition):
     ("num_shards", "kind"),
     [pytest.param(1, "ReplicateResponse", marks=pytest.mark.release), (2, "ReadResponse")],
 )
-async def test_a_standby_copies_over_stripes_under_tls(tmp_path, striped, num_shards, kind):
+async def test_a_standby_copies_over_stripes_under_tls(
+    tmp_path, monkeypatch, striped, num_shards, kind
+):
+    if num_shards == 1:  # A probe would get no stripes, but the handshake has offered them.
+        monkeypatch.setattr("synchronizer_server.leader.watching.OFFER", StripeOffer())
     (key := tmp_path / "key").write_text("a key of sixteen bytes")
     run = shard_kit.settings_for(
         num_learners=1, quorum=1, num_fragments=2, codec_up="fp32", lease_timeout_s=3.0
