@@ -140,6 +140,7 @@ relay:
 evaluator:
   enabled: true
   # Your script that evaluates your own model, written like `command`. Size `resources` for it.
+  # It gets learner.sharedMemory in /dev/shm, and learner.scratchGi in /tmp, which is its HOME.
   command: []
   storage: 5Gi
   # A folder in object storage that also receives the model, such as s3://bucket/model.

@@ -93,6 +93,12 @@ def test_the_evaluator_gets_its_command_as_one_line():
     resources = render(**COMMAND, evaluator={"command": ["python", "my evaluation.py"]})
     (evaluator,) = containers(resources, "evaluator")
     assert environment(evaluator)["DILOCO_EVALUATE_COMMAND"] == "python 'my evaluation.py'"
+    # A loader's workers need shared memory, and downloads need a home with room.
+    [pod] = [x for x in pods(resources) if evaluator in x.spec["containers"]]
+    sizes = {x["name"]: x.get("emptyDir", {}).get("sizeLimit") for x in pod.spec["volumes"]}
+    room = {x["mountPath"]: sizes[x["name"]] for x in evaluator["volumeMounts"]}
+    assert (room["/dev/shm"], room[environment(evaluator)["HOME"]]) == ("1Gi", "2304Mi")
+    assert problems(resources) == []
 
 
 def without_chaos(resources):

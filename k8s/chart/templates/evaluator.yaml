@@ -1,6 +1,11 @@
+{{/* GiB in /tmp beyond small files, for what a command downloads or compiles. */}}
+{{- define "diloco.evaluatorScratchGi" }}
+{{- ternary 0 (int .Values.learner.scratchGi) (empty .Values.evaluator.command) }}
+{{- end }}
+
 {{- define "diloco.evaluatorResources" -}}
 requests: {cpu: 200m, memory: 1Gi, ephemeral-storage: 64Mi}
-limits: {cpu: "1", memory: 1Gi, ephemeral-storage: 2Gi}
+limits: {cpu: "1", memory: 1Gi, ephemeral-storage: {{ include "diloco.evaluatorScratchGi" . | add 2 }}Gi}
 {{- end }}
 
 {{- define "diloco.evaluatorContainer" -}}
@@ -14,11 +19,12 @@ env:
   - {name: OMP_NUM_THREADS, value: "1"}
   {{- with include "diloco.command" (dict "Values" .Values.evaluator) }}
   - {name: DILOCO_EVALUATE_COMMAND, value: {{ toJson . }}}
+  - {name: HOME, value: /tmp}
   {{- end }}
   {{- with .Values.evaluator.uploadTo }}
   - {name: DILOCO_UPLOAD_TO, value: {{ quote . }}}
   {{- end }}
-  {{- if .Values.command }}
+  {{- if or .Values.command .Values.evaluator.command }}
   - {name: USER, value: diloco}
   {{- end }}
   {{- include "diloco.tlsVariables" (list . "/etc/diloco/tls") | nindent 2 }}
@@ -34,6 +40,9 @@ resources:
 volumeMounts:
   - {name: run, mountPath: /var/lib/diloco/run}
   - {name: tmp, mountPath: /tmp}
+  {{- if .Values.evaluator.command }}
+  - {name: shm, mountPath: /dev/shm}
+  {{- end }}
   {{- if include "diloco.hasTls" . }}
   - {name: tls, mountPath: /etc/diloco/tls, readOnly: true}
   {{- end }}
@@ -63,7 +72,11 @@ template:
       - name: run
         persistentVolumeClaim: {claimName: evaluator}
       - name: tmp
-        emptyDir: {sizeLimit: 256Mi}
+        emptyDir: {sizeLimit: {{ include "diloco.evaluatorScratchGi" . | mul 1024 | add 256 }}Mi}
+      {{- if $own.command }}
+      - name: shm
+        emptyDir: {medium: Memory, sizeLimit: {{ .Values.learner.sharedMemory | quote }}}
+      {{- end }}
       {{- if include "diloco.hasTls" . }}
       - name: tls
         secret: {secretName: evaluator-tls, defaultMode: 288} # 0440
