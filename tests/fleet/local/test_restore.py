@@ -118,7 +118,7 @@ def test_lost_stores_are_restored_from_a_url(files: RunFiles, tmp_path: Path) ->
     [
         ("4", None, Reason.SNAPSHOT_NOT_FOUND, r"there are: 1\.5"),
         ("5", "-1", Reason.CONFIG_INVALID, "give a number of samples, or discarded"),
-        ("5", "10", Reason.CONFIG_CONFLICT, "needs data_mode = leases"),
+        ("5", "10", Reason.CONFIG_CONFLICT, "needs data_mode = leases.*; give discarded"),
     ],
 )
 def test_a_refused_restore_changes_nothing(files, choice, skip_data, reason, text) -> None:
