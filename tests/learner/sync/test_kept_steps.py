@@ -11,6 +11,7 @@ from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.layout.in_flight import most_retained
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from learner_client import ModuleParameters
 from tests.support.learner.learner_kit import (
     NAME,
     local_vector,
@@ -90,6 +91,35 @@ async def test_weights_that_no_step_has_moved_get_exactly_the_published_values(d
         run.step(0)
         assert run.learner._session.exchange.core.counters.of(1).num_steps == 1
         assert torch.equal(local_vector(run.learner, 1), published.to(dtype).float())
+
+
+async def test_master_weights_keep_steps_that_are_too_small_for_the_models_dtype():
+    service = ScriptedSynchronizer(make_settings(recipe="fast", codec_up="fp32"))
+    model = make_model(dtype=torch.bfloat16)
+    master = make_model(dtype=torch.bfloat16).float()
+    copies = dict(zip(model.parameters(), master.parameters(), strict=True))
+
+    def fragment_of(module):
+        fragment = service.layout.fragments[1]
+        vector = torch.empty(fragment.num_elements)
+        ModuleParameters(module).read_fragment(fragment, vector)
+        return vector
+
+    async with make_learner(service, model, weight_copies=copies, check_updates=False) as learner:
+        await until(lambda: NAME in service._down)
+        run = Run(service, master, learner)
+        pushed = fragment_of(master)
+        await run.pull(1)
+        run.step(2**-14)
+        published = await run.publish(1)
+        await run.schedule(1, 1)
+        expected = (fragment_of(master) - pushed) + published
+        run.step(0)
+        assert torch.equal(fragment_of(master), expected)
+        assert torch.equal(fragment_of(model), expected.bfloat16().float())
+        push = await run.pull(5)
+        assert torch.equal(push.vector, published - expected)
+        assert push.vector.tolist() == pytest.approx([-(2**-14)] * len(pushed), rel=0.01)
 
 
 @pytest.mark.parametrize(
