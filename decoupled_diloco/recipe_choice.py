@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import Loaded
-from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL
+from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL, RECIPES
 from decoupled_diloco.settings import RunSettings
 
 Load = Callable[[Mapping[str, Any]], Loaded[RunSettings]]
@@ -30,6 +31,16 @@ def load_with_recipe(load: Load, stored: Mapping[str, Any]) -> Loaded[RunSetting
         recipe = first.value.recipe
     optimizer = first.value.outer_optimizer if "outer_optimizer" in decided else None
     return load({**RunSettings.defaults_of(recipe, optimizer), **stored})
+
+
+def describe_defaults(recipe: str = FAST) -> dict[str, str]:
+    """Describes the defaults that depend on the recipe, for a command that begins with this one."""
+    texts = {"recipe": recipe}
+    for setting in settings_of(RunSettings):
+        fast = RECIPES[FAST].get(setting.name, setting.default)
+        if fast != setting.default:
+            texts[setting.name] = f"{fast} with recipe {FAST}, {setting.default} with {CLASSIC}"
+    return texts
 
 
 def given_in(loaded: Loaded[RunSettings]) -> frozenset[str]:

@@ -40,9 +40,10 @@ class RunSettings:
     )
     recipe: str = choice(
         CLASSIC,
-        "the defaults of the outer optimizer, the codecs, H and P. A new run that gives none of "
-        "these is fast: isoloco-wide, int4 and H = P = 12, and its learners keep the steps that "
-        "they take while a round is in flight. The defaults shown are those of classic",
+        "the defaults of the outer optimizer, the codecs, H and P. With fast, learners also keep "
+        "the steps that they take while a round is in flight. A new run is fast, but classic if it "
+        "names no recipe and gives one of those settings, overlap, merge, granularity, outer_tile "
+        "or error_feedback",
         of=tuple(RECIPES),
         since="0.6.0",
     )
@@ -138,8 +139,8 @@ class RunSettings:
     outer_learning_rate: float = setting(
         0.4,
         "learning rate of the outer optimizer; with rda, keep learning rate / (1 - momentum) "
-        "between 1 and 1.5. The default suits nesterov; use 1 with sgd and 0.8 with heloco. "
-        "isoloco, isoloco-wide and cgad have defaults of their own",
+        "between 1 and 1.5. Use 1 with sgd and 0.8 with heloco. isoloco and cgad have defaults of "
+        "their own, and so has isoloco-wide with recipe classic",
         Group.MERGING,
         bounds=(1e-9, 100.0),
     )

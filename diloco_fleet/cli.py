@@ -14,29 +14,39 @@ from decoupled_diloco.config.flags import CONTEXT_SETTINGS
 from decoupled_diloco.config.loading import cli_errors
 from diloco_fleet.run_files import RUNS_FOLDER, RunFiles, refuse_running
 
-COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
-    {
+_SECTIONS: Final[Mapping[str, Mapping[str, str]]] = {
+    "Everyday commands": {
         "run": "Train a model with a whole fleet on this machine.",
-        "prepare": "Prepare a run directory for a fleet that `diloco run` does not start.",
-        "relay": "Carry the payloads of one site's learners, until SIGTERM.",
         "status": "Show the current state of a running fleet.",
+        "export": "Write the published model of a run as safetensors.",
+        "report": "Recompute the report of a run from its metrics.",
         "doctor": "Check whether this machine can take part in a fleet, without joining it.",
-        "snapshot": "Take a consistent snapshot of a running fleet, or list a run's snapshots.",
-        "quorum": "Show or set the minimum quorum of a running fleet.",
-        "drain": "Ask a learner to finish its step and leave.",
-        "rollback": "Undo the last update of one fragment.",
-        "promote": "Force a failover when the leader and Redis are both down.",
-        "simulate": "Simulate a fleet of any size in virtual time.",
+    },
+    "Set up a fleet on several machines": {
         "plan": "Compare ways to divide chips into learners, and size the shards and ranks.",
         "certs": "Create certificates and tokens for the processes of a fleet.",
+        "prepare": "Prepare a run directory for a fleet that `diloco run` does not start.",
+        "relay": "Carry the payloads of one site's learners, until SIGTERM.",
+    },
+    "Operate a running fleet": {
+        "snapshot": "Take a consistent snapshot of a running fleet, or list a run's snapshots.",
+        "drain": "Ask a learner to finish its step and leave.",
+        "quorum": "Show or set the minimum quorum of a running fleet.",
+        "rollback": "Undo the last update of one fragment.",
+        "promote": "Force a failover when the leader and Redis are both down.",
+    },
+    "Test and investigate": {
         "chaos": "Inject faults into a fleet and check that it recovers.",
+        "simulate": "Simulate a fleet of any size in virtual time.",
         "tape": "Show, verify or summarize the tape (event log) of a run.",
         "replay": "Reproduce a run bit for bit from its tape.",
-        "export": "Write the published model of a run as safetensors.",
         "generate": "Sample text from the model of a run.",
-        "report": "Recompute the report of a run from its metrics.",
         "version": "Print the versions of diloco and its main dependencies.",
-    }
+    },
+}
+
+COMMANDS: Final[Mapping[str, str]] = MappingProxyType(
+    {name: summary for section in _SECTIONS.values() for name, summary in section.items()}
 )
 """Summary of each command, by name. ``commands/NAME.py`` defines the command as ``command``."""
 
@@ -89,8 +99,10 @@ class _Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         # Click's implementation would import every command to read its summary.
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for title, section in _SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, text in section.items()])
 
 
 def _print_versions(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:

@@ -23,6 +23,7 @@ from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import Loaded, cli_errors, click_options, load_settings
 from decoupled_diloco.config.text_files import read_text
 from decoupled_diloco.errors import EXIT_OK, Reason, UsageError
+from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.logs import configure_logging
@@ -66,7 +67,7 @@ def cli() -> None:
     help="File with the settings of the shipped trainer. They are sent to all learners.",
 )
 @click_options(ServerSettings)
-@click_options(RunSettings, exclude=("trainer_json",))
+@click_options(RunSettings, exclude=("trainer_json",), shown_defaults=describe_defaults())
 def serve(config_file: Path | None, trainer_json_file: Path | None, **flags: object) -> int:
     """Serves one run until SIGTERM.
 

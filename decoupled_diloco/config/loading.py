@@ -306,6 +306,7 @@ def click_options(
     *,
     include: Collection[str] | None = None,
     exclude: Collection[str] = (),
+    shown_defaults: Mapping[str, str] | None = None,
 ) -> Callable[[CommandT], CommandT]:
     """Decorates a click command with one option per setting.
 
@@ -316,6 +317,7 @@ def click_options(
         cls: the settings dataclass.
         include: names of the settings to offer; all where None.
         exclude: names of the settings to leave out.
+        shown_defaults: by name, describes the defaults that the command takes from elsewhere.
     """
     chosen = [
         setting
@@ -325,21 +327,21 @@ def click_options(
 
     def decorate(command: CommandT) -> CommandT:
         for setting in reversed(chosen):
-            command = _option(setting)(command)
+            command = _option(setting, (shown_defaults or {}).get(setting.name))(command)
         return command
 
     return decorate
 
 
-def _option(setting: Setting) -> Callable[[CommandT], CommandT]:
+def _option(setting: Setting, shown_default: str | None) -> Callable[[CommandT], CommandT]:
     click_types = {int: INTEGER, float: click.FLOAT, Path: click.Path(path_type=Path)}
     option = functools.partial(click.option, cls=GroupedOption, group=setting.group, default=None)
     help_text = f"{setting.help} [{setting.limits}]" if setting.choices else setting.help
     if setting.units and isinstance(setting.default, int | float):
-        help_text += f" [default: {with_unit(setting.default, setting.units)}]"
+        help_text += f" [default: {shown_default or with_unit(setting.default, setting.units)}]"
         return option(setting.flag, setting.name, metavar="QUANTITY", help=help_text)
     if setting.default is not dataclasses.MISSING and setting.default not in (None, "", ()):
-        help_text += f" [default: {toml_value(setting.default).strip(chr(34))}]"
+        help_text += f" [default: {shown_default or toml_value(setting.default).strip(chr(34))}]"
     negative = setting.flag.replace("--", "--no-", 1)
     if setting.kind is bool:
         return option(f"{setting.flag}/{negative}", setting.name, help=help_text)

@@ -20,6 +20,7 @@ from decoupled_diloco.config.flags import INTEGER, KEYWORD
 from decoupled_diloco.config.help import GroupedCommand, GroupedOption
 from decoupled_diloco.config.loading import CommandT, click_options
 from decoupled_diloco.errors import EXIT_OK, DilocoError, Reason, UsageError
+from decoupled_diloco.recipe_choice import describe_defaults
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.telemetry.logs import LOG_FORMATS
@@ -84,7 +85,7 @@ def _grouped_options(command: CommandT) -> CommandT:
     """Adds a flag for each setting that has a group."""
     for cls in reversed([*SECTIONS.values()]):
         names = [setting.name for setting in settings_of(cls) if setting.group]
-        command = click_options(cls, include=names)(command)
+        command = click_options(cls, include=names, shown_defaults=describe_defaults())(command)
     return command
 
 
@@ -113,7 +114,7 @@ class _RunCommand(GroupedCommand, TakesCommand, TakesFiles):
     help="length of the run, T; 0 runs until the scripts end or are stopped "
     "[default: 800, or 0 with --integration]",
 )
-@click_options(RunSettings, include=("total_tokens", "recipe"))
+@click_options(RunSettings, include=("total_tokens", "recipe"), shown_defaults=describe_defaults())
 @_grouped_options
 @click.option(
     "--name", "--run-id", "run_id", help="id of the run [default: the date and a random word]"

@@ -48,7 +48,7 @@ _OF_RUN: Final = (
     help="write a synthetic tape for `diloco replay`",
 )
 @click.option("--json", "as_json", is_flag=True, help="print JSON, with full distributions")
-@fleet_options(of_run=_OF_RUN)
+@fleet_options(of_run=_OF_RUN, recipe=CLASSIC)
 def command(
     *, mode: Mode, baselines: bool, tape: Path | None, as_json: bool, config: Path | None,
     **flags: object,

@@ -11,7 +11,8 @@ from typing import Final
 import click
 
 from decoupled_diloco.config.loading import CommandT, Loaded, click_options, load_settings
-from decoupled_diloco.recipe_choice import load_with_recipe
+from decoupled_diloco.recipe_choice import describe_defaults, load_with_recipe
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.model import FleetModel
 
@@ -25,12 +26,19 @@ _OF_RUN: Final = (
 )  # fmt: skip
 
 
-def fleet_options(*, of_run: Collection[str] = ()) -> Callable[[CommandT], CommandT]:
-    """Decorates a command with the model's options, those of rounds, and those in ``of_run``."""
+def fleet_options(
+    *, of_run: Collection[str] = (), recipe: str = FAST
+) -> Callable[[CommandT], CommandT]:
+    """Decorates a command with the model's options, those of rounds, and those in ``of_run``.
+
+    The help shows ``recipe`` as the default.
+    """
     config = click.option(
         "--config", type=click.Path(path_type=Path), help="TOML file with sections [model], [run]"
     )
-    run = click_options(RunSettings, include=(*_OF_RUN, *of_run))
+    run = click_options(
+        RunSettings, include=(*_OF_RUN, *of_run), shown_defaults=describe_defaults(recipe)
+    )
     return lambda command: config(click_options(FleetModel)(run(command)))
 
 

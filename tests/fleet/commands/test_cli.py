@@ -275,6 +275,22 @@ def test_run_help_shows_a_dozen_flags_and_how_to_list_the_rest() -> None:
     assert text.endswith("run --help-all\n")
 
 
+def test_help_lists_the_everyday_commands_first() -> None:
+    names = re.findall(r"^  ([a-z]+)  ", diloco("--help").output, re.MULTILINE)
+    assert names[:3] == ["run", "status", "export"]
+    assert sorted(names) == sorted(cli.COMMANDS)
+
+
+@pytest.mark.parametrize(
+    ("words", "recipe"),
+    [("run --help-all", "fast"), ("plan --help", "fast"), ("simulate --help", "classic")],
+)
+def test_help_shows_the_recipe_that_the_command_takes(words: str, recipe: str) -> None:
+    text = " ".join(diloco(*words.split()).output.split())
+    assert f"[one of fast, classic] [default: {recipe}]" in text
+    assert "must exceed overlap [default: 12 with recipe fast, 24 with classic]" in text
+
+
 def test_run_help_all_shows_every_flag_once() -> None:
     flags = flags_by_section(diloco("run", "--help-all").output)
     assert flags[-1] == ["--port", "--run-dir", "--help-all"], "the others belong to a named group"
