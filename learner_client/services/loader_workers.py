@@ -1,4 +1,4 @@
-"""Keeps a ``DataLoader``'s forked workers alive when SIGTERM reaches all processes of a job.
+"""Keeps a ``DataLoader``'s workers alive when SIGTERM reaches all processes of a job.
 
 torchrun and Slurm signal the workers too. PyTorch raises an error in the training thread as soon as
 one dies, which would cost the last step, the last checkpoint and the script's own save. A worker
@@ -8,15 +8,18 @@ because the programs that it starts would inherit a blocked or ignored signal.
 
 from __future__ import annotations
 
+import ctypes
 import functools
+import importlib
 import mmap
+import multiprocessing.sharedctypes
 import os
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeAlias
 
 from learner_client.private_names import Warn, private_name
 
@@ -27,12 +30,16 @@ _MODULE: Final = "torch.utils.data._utils.signal_handling"
 _SETTER: Final = "_set_worker_signal_handlers"
 """The workers of PyTorch and torchdata call this function first."""
 
+_Memory: TypeAlias = "mmap.mmap | ctypes.Array[ctypes.c_ubyte]"
+"""Whether a learner listens, and the number of signals."""
+
 
 class SignalCount:
-    """The SIGTERMs that a process's learner has received, in memory that its forks can read."""
+    """The SIGTERMs that a process's learner has received, in memory that its workers can read."""
 
     def __init__(self) -> None:
         self._memory = mmap.mmap(-1, 2)
+        self._for_spawned: ctypes.Array[ctypes.c_ubyte] | None = None
         self._set_handlers: Callable[[], None] | None = None
 
     def prepare_shield(self, warn: Warn) -> None:
@@ -46,10 +53,27 @@ class SignalCount:
     def set_listening(self, *, is_listening: bool) -> None:
         """States whether a learner counts them."""
         self._memory[0] = is_listening
+        self._update_copy()
 
     def add(self, number: int) -> None:
         """Counts signals."""
         self._memory[1] = min(self._memory[1] + number, 255)
+        self._update_copy()
+
+    def shield_for_spawned(self) -> Callable[[], None] | None:
+        """Returns what a worker that is no fork must call first; None unless a learner listens."""
+        if self._set_handlers is None or not self._memory[0]:
+            return None
+        if self._for_spawned is None:
+            # Unlike the anonymous memory of forks, this needs a file, as the loader's queues do.
+            self._for_spawned = multiprocessing.sharedctypes.RawArray(ctypes.c_ubyte, 2)
+            self._update_copy()
+        return functools.partial(_shield_spawned, self._for_spawned, self._memory[1])
+
+    def _update_copy(self) -> None:
+        # Another thread may count meanwhile, and a signal handler cannot take a lock.
+        while (copy := self._for_spawned) is not None and bytes(copy) != self._memory[:]:
+            copy[:] = self._memory[:]
 
     def hand_to_child(self) -> None:
         """Shields this new fork if it turns out to be a worker. It then counts for itself."""
@@ -57,12 +81,19 @@ class SignalCount:
             signal.set_wakeup_fd(-1)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         parents, self._memory = self._memory, mmap.mmap(-1, 2)
+        self._for_spawned = None
         if self._set_handlers is not None:  # The parent keeps the original.
             shield = functools.partial(_shield, self._set_handlers, parents, parents[1])
             setattr(sys.modules[_MODULE], _SETTER, shield)
 
 
-def _shield(set_handlers: Callable[[], None], parents: mmap.mmap, num_before: int) -> None:
+def _shield_spawned(parents: _Memory, num_before: int) -> None:
+    module = importlib.import_module(_MODULE)
+    _shield(getattr(module, _SETTER), parents, num_before)
+    setattr(module, _SETTER, lambda: None)
+
+
+def _shield(set_handlers: Callable[[], None], parents: _Memory, num_before: int) -> None:
     set_handlers()
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
@@ -79,7 +110,7 @@ def _let_pass(*_: object) -> None:
     pass
 
 
-def _obey(reader: int, parents: mmap.mmap, num_received: int) -> None:
+def _obey(reader: int, parents: _Memory, num_received: int) -> None:
     """Exits at the first SIGTERM that the parent does not get too."""
     while True:
         if os.read(reader, 1)[0] != signal.SIGTERM:

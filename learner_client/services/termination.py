@@ -20,6 +20,7 @@ from decoupled_diloco.threads import Thread
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from learner_client.private_names import Warn, log_warning
 from learner_client.services.loader_workers import SignalCount
+from learner_client.services.spawned_workers import Prepare, watch_starts
 
 _LOG = logging.getLogger(__name__)
 
@@ -65,6 +66,7 @@ class Termination:
     def handling(self, warn: Warn = log_warning) -> Iterator[None]:
         """Handles SIGTERM until the block ends, unless the script handles or ignores it."""
         _watch_forks()
+        watch_starts(_preparation_of_worker)
         _count.prepare_shield(warn)
         _handlers.append(self)
         # Python allows only the main thread to install a handler.
@@ -301,6 +303,16 @@ def _forget_in_child() -> None:
     _count.hand_to_child()
     _restore_default()
     _unblock_signal()
+
+
+def _preparation_of_worker() -> Prepare | None:
+    shield = _count.shield_for_spawned()
+    return None if shield is None else functools.partial(_prepare_worker, shield)
+
+
+def _prepare_worker(shield: Prepare) -> None:
+    _watch_forks()  # The worker's own forks must lose the shield.
+    shield()
 
 
 def _is_main_thread() -> bool:

@@ -212,20 +212,22 @@ async def test_a_larger_branch_begins_new_data_and_resumes_in_it(tmp_path, caplo
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("seed", "number"),
+    ("seed", "number", "method"),
     [
-        (1, signal.SIGTERM),
-        pytest.param(2, signal.SIGKILL, marks=pytest.mark.release),
-        pytest.param(4, signal.SIGTERM, marks=pytest.mark.release),
-        pytest.param(14, signal.SIGKILL, marks=pytest.mark.release),
+        (1, signal.SIGTERM, "fork"),
+        pytest.param(2, signal.SIGKILL, "fork", marks=pytest.mark.release),
+        pytest.param(4, signal.SIGTERM, "fork", marks=pytest.mark.release),
+        pytest.param(1, signal.SIGTERM, "forkserver", marks=pytest.mark.release),
+        pytest.param(1, signal.SIGTERM, "spawn", marks=pytest.mark.release),
+        pytest.param(14, signal.SIGKILL, "fork", marks=pytest.mark.release),
     ],
 )
-async def test_a_process_with_workers_continues_after_a_signal(tmp_path, seed, number):
+async def test_a_process_with_workers_continues_after_a_signal(tmp_path, seed, number, method):
     async def start(log, *arguments, **variables):
         command = sys.executable, "-m", scripts.__name__, seed, tmp_path / log, *arguments
         return await asyncio.create_subprocess_exec(
             *map(str, command),
-            env=os.environ | variables,
+            env=os.environ | variables | {"START_METHOD": method},
             stdin=asyncio.subprocess.PIPE,
             start_new_session=True,
         )

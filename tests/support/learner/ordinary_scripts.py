@@ -1,7 +1,8 @@
 """Ordinary training scripts, put together from parts by a seed, which log all that they can see.
 
 A script runs with a `Learner`, or plainly with `Plain` in its place. As a program, it takes a seed,
-its log file and optionally the step at which it sends a signal to its process group.
+its log file and optionally the step at which it sends a signal to its process group. The variable
+``START_METHOD`` says how its loaders start their workers.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import copy
 import dataclasses
 import itertools
 import json
+import multiprocessing
 import os
 import random
 import signal
@@ -320,4 +322,5 @@ def main(seed, path, signalled_at=0, number=signal.SIGTERM):
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method(os.environ.get("START_METHOD"), force=True)
     main(int(sys.argv[1]), sys.argv[2], *map(int, sys.argv[3:]))

@@ -1,0 +1,106 @@
+"""Prepares the loader workers that ``spawn`` or ``forkserver`` starts, which run no fork handler.
+
+Such a worker imports for seconds before any of our code runs in it, so it starts with SIGTERM
+blocked. Workers end with their fork server, so they get one of their own that keeps the signal
+blocked. The script's other processes, and their fork server, stay as they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from multiprocessing import forkserver
+from multiprocessing.context import ForkServerProcess, Process, SpawnProcess
+from multiprocessing.process import BaseProcess
+from typing import Any, Final
+
+from learner_client.private_names import private_name
+
+Prepare = Callable[[], None]
+
+_LOOPS: Final = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
+"""The modules of the functions that workers run."""
+
+_starting = threading.local()
+
+
+@functools.cache
+def watch_starts(preparation: Callable[[], Prepare | None]) -> None:
+    """Calls ``preparation`` before each later worker starts.
+
+    Its result is pickled, and runs in the worker before SIGTERM can. None leaves the worker alone.
+    """
+    connect = forkserver.connect_to_new_process
+
+    def wrap_start(kind: Any) -> None:  # noqa: ANN401
+        plain_start = kind.start
+
+        @functools.wraps(plain_start)
+        def start(process: Any) -> None:  # noqa: ANN401
+            if _is_spawned_worker(process) and (prepare := preparation()):
+                process._target = functools.partial(_run, prepare, process._target)
+                with _starting_worker():
+                    plain_start(process)
+            else:
+                plain_start(process)
+
+        kind.start = start
+
+    def connect_to_new_process(fds: Sequence[int]) -> tuple[int, int]:
+        if getattr(_starting, "is_worker", False):
+            return _server_of(os.getpid()).connect_to_new_process(fds)
+        return connect(fds)
+
+    for kind in (Process, SpawnProcess, ForkServerProcess):
+        wrap_start(kind)
+    forkserver.connect_to_new_process = connect_to_new_process
+
+
+def _is_spawned_worker(process: BaseProcess) -> bool:
+    if getattr(getattr(process, "_target", None), "__module__", None) not in _LOOPS:
+        return False
+    return not isinstance(process, Process) or multiprocessing.get_start_method() != "fork"
+
+
+@contextlib.contextmanager
+def _starting_worker() -> Iterator[None]:
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    _starting.is_worker = True
+    try:
+        yield
+    finally:
+        _starting.is_worker = False
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+@functools.cache
+def _server_of(_pid: int) -> forkserver.ForkServer:
+    """Returns the server for a process's workers. A fork cannot use that of its parent."""
+    server = forkserver.ForkServer()
+    modules = private_name(
+        "multiprocessing.forkserver:_forkserver._preload_modules",
+        without="a loader's workers ignore set_forkserver_preload",
+    )
+    if modules is not None:
+        server.set_forkserver_preload(modules)
+    return server
+
+
+def _run(prepare: Prepare, loop: Callable[..., None], /, *args: object, **kwargs: object) -> None:
+    prepare()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
+    threading.Thread(target=_end_with_parent, name="diloco-parent", daemon=True).start()
+    loop(*args, **kwargs)
+
+
+def _end_with_parent() -> None:
+    """PyTorch's worker would wait for the end of its fork server, which waits for the worker."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None, "this is a worker"
+    parent.join()
+    os._exit(0)
