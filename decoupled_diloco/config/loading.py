@@ -356,6 +356,8 @@ def _option(setting: Setting, shown_default: str | None) -> Callable[[CommandT],
 
 
 _LEARNER_PACKAGES: Final = ("matplotlib", "torch")
+_NO_COMMAND: Final[Any] = getattr(click.exceptions, "NoArgsIsHelpError", ())
+"""click 8.1 has no such error, and treats a missing command as ``--help``."""
 
 
 def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
@@ -376,7 +378,7 @@ def cli_errors(main: Callable[P, object]) -> Callable[P, NoReturn]:
             _fail(error.reason, error.message, exit_code=error.exit_code)
         except click.exceptions.Exit as stop:
             sys.exit(stop.exit_code)
-        except click.exceptions.NoArgsIsHelpError as error:
+        except _NO_COMMAND as error:
             error.show()
             sys.exit(EXIT_USAGE)
         except click.ClickException as error:

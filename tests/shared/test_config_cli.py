@@ -112,6 +112,9 @@ def test_help_ends_well(capfd):
     assert (code, err) == (0, "")
 
 
+@pytest.mark.skipif(
+    not hasattr(click.exceptions, "NoArgsIsHelpError"), reason="click 8.1 treats it as --help"
+)
 def test_a_group_without_a_command_shows_its_help_and_ends_with_the_usage_exit_code(capfd):
     @click.group()
     def group():
