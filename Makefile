@@ -54,42 +54,49 @@ $(LAYER)/.installed: $(STAMP) requirements/integrations.lock scripts/integration
 
 .PHONY: help
 help:
+	@echo 'Everyday targets:'
 	@echo 'make run          train a small language model with a fleet on this machine (diloco run)'
 	@echo 'make test         the fast tests; ARGS="PATH" or ARGS="-k NAME" runs tests of any tier'
+	@echo 'make lint         ruff, mypy, import-linter and buf'
+	@echo 'make docs         write the tables in docs/, and build the site with the API reference into artifacts/site/'
+	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
+	@echo
+	@echo 'Further tests:'
 	@echo 'make test-fleets  the tests with fleets of real processes, and other slow ones'
 	@echo 'make test-chart   the tests of the Helm chart alone, with the helm on the PATH'
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
-	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; needs TORCH=cuda'
+	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; give TORCH=existing or TORCH=cuda'
 	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
 	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
+	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
+	@echo 'make test-k8s     start Kubernetes clusters here and test fleets on them; KUBECONFIG=FILE IMAGE=NAME:TAG tests yours'
+	@echo 'make test-slurm   start a private Slurm of two nodes here and test examples/slurm on it; needs root'
 	@echo 'make chaos        inject faults into fleets and check recovery (diloco chaos run all --short)'
 	@echo 'make storm        kill learners at random for a minute, and compare with an undisturbed fleet'
 	@echo 'make load         200 learners for a minute, a tenth of them leaving and rejoining every 10 s'
 	@echo 'make fuzz         send 20,000 malformed messages to the RPCs and check that no state changes'
-	@echo 'make lint         ruff, mypy, import-linter and buf'
-	@echo 'make audit        why every pinned package is there, advisories, bills of materials: artifacts/'
-	@echo 'make images       build the container images of compose/ (decoupled-diloco/NAME:dev)'
-	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
-	@echo 'make test-k8s     start Kubernetes clusters here and test fleets on them; KUBECONFIG=FILE IMAGE=NAME:TAG tests yours'
-	@echo 'make test-slurm   start a private Slurm of two nodes here and test examples/slurm on it; needs root'
+	@echo
+	@echo 'Measurements:'
+	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
+	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form NAME" continues a suite, and ARGS=--help lists them'
 	@echo 'make proof-NAME   a long benchmark or test; output goes to benchmarks/proofs/NAME.txt'
 	@echo '                  names: $(or $(PROOFS),none yet)'
 	@echo 'make paper-NAME   an experiment of the paper; output goes to benchmarks/paper/results/'
 	@echo '                  names: $(EXPERIMENTS)'
-	@echo 'make quality      compare loss and accuracy with data-parallel; ARGS="--form NAME" continues a suite, and ARGS=--help lists them'
-	@echo 'make bench        speed and size, into benchmarks/speed/results/; or bench-NAME: $(BENCHMARKS)'
 	@echo 'make peers        install torchft and hivemind into .peers/, for bench-peers and bench-training'
+	@echo
+	@echo 'Builds and generated files:'
+	@echo 'make audit        why every pinned package is there, advisories, bills of materials: artifacts/'
+	@echo 'make images       build the container images of compose/ (decoupled-diloco/NAME:dev)'
 	@echo 'make kernels      compile the C kernels again, for example after installing a compiler'
 	@echo 'make protos       regenerate decoupled_diloco/v1/ after a change of a .proto'
 	@echo 'make released-protos   record the protobuf messages of a release; make lint compares with them'
-	@echo 'make docs         write the tables in docs/, and build the site with the API reference into artifacts/site/'
 	@echo 'make manifests    copy the alert rules, the dashboard and the version to k8s/ after a change'
 	@echo 'make lock         resolve pyproject.toml anew and write all locks; lock-integrations: only theirs'
-	@echo 'make clean        remove the environment, the compiled kernels and all caches; runs/ stays'
 	@echo
 	@echo 'ARGS="..."        more arguments for run, test, chaos, storm, load, fuzz, audit, test-containers, test-k8s, test-slurm, proof-NAME'
 	@echo 'TORCH=cpu|cuda|existing   which torch .venv has; existing keeps the one of your Python'
@@ -341,7 +348,7 @@ lock:
 	@grep '^torch==' requirements.lock >> .make/wanted.txt
 	@.make/lock/bin/pip install -qq --requirement .make/wanted.txt
 	@.make/lock/bin/python scripts/write_lock.py
-	@rm -rf .make
+	@rm -rf .make/lock .make/wanted.txt
 	@$(MAKE) --no-print-directory lock-integrations
 
 .PHONY: lock-integrations
