@@ -106,7 +106,8 @@ def run_fleet(kind, num_ranks, meeting, fleet):
 
 
 @pytest.mark.release
-def test_the_ranks_of_all_nodes_form_one_group(meeting, on_device, capsys):
+def test_the_ranks_of_all_nodes_form_one_group(meeting, on_device, capsys, record_property):
+    record_property("num_nodes", meeting.nodes.count)
     device = "cpu" if on_device.is_simulated else on_device.device  # The check reads NCCL's log.
     findings = [*check_group(meeting, device), *check_rdma(meeting.nodes.count)]
     with capsys.disabled():

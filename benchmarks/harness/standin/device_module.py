@@ -145,6 +145,7 @@ def _memory() -> dict[str, object]:
         "max_memory_allocated": lambda device=None: int(numbers.peak),
         "max_memory_reserved": lambda device=None: int(numbers.peak),
         "memory_stats": lambda device=None: collections.defaultdict(int),
+        "host_memory_stats": lambda: {"allocated_bytes.peak": int(numbers.pinned)},
         "reset_peak_memory_stats": reset_peak,
         "empty_cache": lambda: None,
     }
