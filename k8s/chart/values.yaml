@@ -117,7 +117,7 @@ router:
   enabled: false
   # Role `datacenter`: the DNS name of the hub's Service `router`.
   address: ""
-  # HAProxy 2.6 or later, with a shell.
+  # HAProxy 2.6 or later, with a shell. It drains only if the image has STOPSIGNAL SIGUSR1, as this one does.
   image: haproxy:3.2
   replicas: 2
 
