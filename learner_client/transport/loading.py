@@ -27,7 +27,7 @@ class LoadWatcher:
 
     Args:
         name: the caller's name, for log lines.
-        clock: returns monotonic seconds.
+        clock: returns monotonic seconds. It may need a running event loop.
 
     Attributes:
         on_advance: called when a load has advanced.
@@ -35,7 +35,8 @@ class LoadWatcher:
 
     def __init__(self, name: str, clock: Callable[[], float]) -> None:
         self._name = name
-        self._reminder = Reminder(clock)
+        self._clock = clock
+        self._reminder: Reminder | None = None
         self._highest: dict[tuple[str, Reason], int] = {}
         self.on_advance: Callable[[], None] = lambda: None
 
@@ -48,6 +49,7 @@ class LoadWatcher:
             return
         self._highest[key] = count
         self.on_advance()
+        self._reminder = self._reminder or Reminder(self._clock)
         # The first count may be that of a standby whose load ended long ago.
         if before and self._reminder.is_due():
             _LOG.info("%s: the synchronizer at %s is still loading the model", self._name, address)
