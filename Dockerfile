@@ -1,5 +1,5 @@
 # Images of Decoupled DiLoCo: --target synchronizer (without torch), learner (every role and command)
-# or link (tc, for compose/chaos.yaml). docs/deploy-compose.md says how they are used.
+# or link (tc, for compose/chaos.yaml). compose/README.md says how they are used.
 #
 #   TORCH_INDEX   package index of torch's build; the CPU one by default, another one for CUDA:
 #                 docker build --target learner --build-arg TORCH_INDEX=https://download.pytorch.org/whl/cu126 .

@@ -1,5 +1,5 @@
 # A whole fleet on one machine: run `docker compose up --build` in this folder. See
-# docs/deploy-compose.md, and .env.example for the settings.
+# compose/README.md, and .env.example for the settings.
 #
 #   hub    Redis and the synchronizers; no other service reaches Redis
 #   dc-a   a datacenter: synchronizers, evaluator, learners of service `learner`
@@ -334,6 +334,6 @@ volumes:
   no-data:
   redis:
   # With the default settings, a store holds about 41 bytes per parameter. Each snapshot adds about
-  # 27 to `run`. docs/sizing.md has the formulas.
+  # 27 to `run`. docs/scale-out.md has the formulas.
   store-0:
   store-1:

@@ -1,6 +1,6 @@
 # Two shards for each synchronizer, each with a volume of its own:
 #   docker compose -f compose.yaml -f shards.yaml up
-# With tls.yaml, also add shards-tls.yaml. To change their number, see docs/deploy-compose.md.
+# With tls.yaml, also add shards-tls.yaml. To change their number, see compose/README.md.
 x-shard: &shard
   init: true
   read_only: true

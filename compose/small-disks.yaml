@@ -2,7 +2,7 @@
 #   docker compose -f compose.yaml -f small-disks.yaml up
 # For experiments only. A synchronizer that stops loses its store and refills it from the other one.
 # If both stop at once, the run is lost. Switch a running fleet one synchronizer at a time; see
-# docs/deploy-compose.md.
+# compose/README.md.
 x-small-disk: &small-disk
   environment:
     DILOCO_STORE: /var/lib/diloco/small-store

@@ -35,128 +35,351 @@ PERMANENT_EXIT_CODES: Final = frozenset({EXIT_USAGE, EXIT_INCOMPATIBLE, EXIT_STO
 
 
 class Reason(StrEnum):
-    """Stable reason codes; the value equals the name."""
+    """Stable reason codes; the value equals the name.
+
+    ``make docs`` copies each code's description into the manual. A code with a remedy is listed
+    there as a warning, which does not stop the run.
+    """
 
     # settings, arguments, data
     CONFIG_INVALID = "CONFIG_INVALID"
+    """A setting or an argument has an invalid value."""
     CONFIG_UNKNOWN_KEY = "CONFIG_UNKNOWN_KEY"
+    """A key or a variable is not the name of a setting."""
     CONFIG_CONFLICT = "CONFIG_CONFLICT"
+    """Settings contradict each other, the stored run, the script or the machine's size."""
     QUORUM_ABOVE_LEARNERS = "QUORUM_ABOVE_LEARNERS"
+    """The quorum is higher than the number of learners."""
     PORT_IN_USE = "PORT_IN_USE"
+    """Another process listens on the port."""
     DATA_MISSING = "DATA_MISSING"
+    """The training data cannot be found or read."""
     DATA_EMPTY = "DATA_EMPTY"
+    """The training data has too little to train on."""
     DATA_BINARY = "DATA_BINARY"
+    """A data file is damaged, or has a format that cannot be read."""
     DATA_MISMATCH = "DATA_MISMATCH"
+    """A learner's corpus, fingerprint or tokenizer is not the run's.
+
+    A tokenizer that an integration detected gives a warning, and the others are refused.
+
+    Remedy: Drain the learner that is wrong, and correct it.
+    """
     RUN_NOT_FOUND = "RUN_NOT_FOUND"
+    """There is no run under that name or path."""
     DEVICE_UNAVAILABLE = "DEVICE_UNAVAILABLE"
+    """The requested device is not available."""
     COMMAND_FAILED = "COMMAND_FAILED"
+    """The launched command failed."""
     # chaos
     FAULT_IMPOSSIBLE = "FAULT_IMPOSSIBLE"
+    """A chaos scenario has a fault that cannot be injected into this fleet."""
     TARGET_NOT_FOUND = "TARGET_NOT_FOUND"
+    """A chaos scenario names a process that the fleet lacks."""
     ENGINE_UNAVAILABLE = "ENGINE_UNAVAILABLE"
+    """A chaos experiment cannot reach Docker or Kubernetes."""
     # joining
     PROTOCOL_MISMATCH = "PROTOCOL_MISMATCH"
+    """The two processes have no protocol version in common."""
     RUN_MISMATCH = "RUN_MISMATCH"
+    """A process, store or snapshot belongs to another run."""
     LAYOUT_MISMATCH = "LAYOUT_MISMATCH"
+    """The model's tensors are not those of the run."""
     LAYOUT_IMPOSSIBLE = "LAYOUT_IMPOSSIBLE"
+    """The model cannot be split into fragments."""
     NO_SHARD_LEFT = "NO_SHARD_LEFT"
+    """Every fixed data shard belongs to another learner that has not been drained."""
     UNKNOWN_LEARNER = "UNKNOWN_LEARNER"
+    """The leader does not know this learner id."""
     FENCED = "FENCED"
+    """A newer process has joined under the same learner id."""
     STALE_TERM = "STALE_TERM"
+    """The message belongs to the term of an earlier leader."""
     NOT_LEADING = "NOT_LEADING"
+    """This synchronizer is not the leader."""
     BAD_CLAIM = "BAD_CLAIM"
+    """A peer did not prove that it holds the run's key."""
     LEADS_ALREADY = "LEADS_ALREADY"
+    """The synchronizer that was to be promoted leads already."""
     HUB_ANSWERS = "HUB_ANSWERS"
+    """A forced promotion was refused, because a leader answers or holds the lease."""
     QUARANTINED = "QUARANTINED"
+    """A learner is left out of the merges, because its pushes kept failing or harmed its peers.
+
+    Remedy: Repair the learner, or drain it.
+    """
     TOO_MANY_STREAMS = "TOO_MANY_STREAMS"
+    """A peer has more open streams than its limit allows."""
     DRAINING = "DRAINING"
+    """The server is shutting down."""
     STARTING = "STARTING"
+    """The server is still starting."""
     UNAVAILABLE = "UNAVAILABLE"
+    """The other process cannot be reached, or cannot serve now."""
     # authentication and authorization
     TLS_FAILED = "TLS_FAILED"
+    """Only one side uses TLS, or a certificate is untrusted, expired or for another host."""
     UNAUTHENTICATED = "UNAUTHENTICATED"
+    """The certificate has no role, or the token is unknown."""
     CERTIFICATE_EXPIRED = "CERTIFICATE_EXPIRED"
+    """The certificate expired while its connection was open."""
     IDENTITY_MISMATCH = "IDENTITY_MISMATCH"
+    """The credential names another identity than the caller claims."""
     PERMISSION_DENIED = "PERMISSION_DENIED"
+    """The credential's role does not allow the call, or it is on the deny list."""
     # pushes
     NOT_ASKED = "NOT_ASKED"
+    """The leader did not ask for this push."""
     NOT_READY = "NOT_READY"
+    """The learner had no step to push."""
     TOO_LATE = "TOO_LATE"
+    """The round went on before the push arrived."""
     NO_PROGRESS = "NO_PROGRESS"
+    """A transfer stalled."""
     LEARNER_GONE = "LEARNER_GONE"
+    """The learner disconnected during a transfer."""
     DUPLICATE = "DUPLICATE"
+    """The same push was accepted before."""
     ALREADY_MERGED = "ALREADY_MERGED"
+    """The push includes work that is merged already."""
     STALE_BASE = "STALE_BASE"
+    """The push was computed from a version that is too old."""
     BASE_MISMATCH = "BASE_MISMATCH"
+    """A push or update was computed from a version that its receiver does not have."""
     UNKNOWN_FRAGMENT = "UNKNOWN_FRAGMENT"
+    """The run has no fragment with that number."""
     NON_FINITE = "NON_FINITE"
+    """The values include NaN or infinity."""
     NORM_BOUND = "NORM_BOUND"
+    """The push's norm is implausibly large."""
     BAD_COUNTERS = "BAD_COUNTERS"
+    """The push claims an impossible number of steps or tokens."""
     TRUNCATED = "TRUNCATED"
+    """The payload ended early."""
     OVERSIZED = "OVERSIZED"
+    """A message or payload exceeds its limit."""
     CORRUPT = "CORRUPT"
+    """The payload was damaged on its way."""
     CODEC_MISMATCH = "CODEC_MISMATCH"
+    """The payload has another codec than expected."""
     OFFSET_MISMATCH = "OFFSET_MISMATCH"
+    """A chunk does not begin where the previous one ended."""
     OUT_OF_MEMORY_BUDGET = "OUT_OF_MEMORY_BUDGET"
+    """The transfer does not fit into the memory that the server allows for it."""
     MALFORMED = "MALFORMED"
+    """A message is invalid."""
     ROLLED_BACK = "ROLLED_BACK"
+    """The push was computed from a version that an operator has rolled back."""
     # updates
     DIGEST_MISMATCH = "DIGEST_MISMATCH"
+    """A fragment does not have the digest that was announced for it."""
     # recovery, data, snapshots
     NO_DONOR = "NO_DONOR"
+    """No peer can give its optimizer state."""
     RECOVERY_VOID = "RECOVERY_VOID"
+    """The transfer of a peer's optimizer state was given up."""
     LEASE_LOST = "LEASE_LOST"
+    """The learner's data leases went to others, so it reloads the model and joins again."""
     DATA_SET_ASIDE = "DATA_SET_ASIDE"
+    """Scripts kept failing on a few leased samples, which this pass now leaves out.
+
+    Remedy: Repair the record, or skip it in the script.
+    """
     SNAPSHOT_FAILED = "SNAPSHOT_FAILED"
+    """A snapshot could not be written.
+
+    Remedy: Repair the storage that the message names.
+    """
     SNAPSHOT_NOT_FOUND = "SNAPSHOT_NOT_FOUND"
+    """There is no complete snapshot of that name."""
     # health of the training
     FRESH_STATE = "FRESH_STATE"
+    """A learner began in mid-run without optimizer state, or its schedule began again.
+
+    Remedy: Turn checkpoints on, and name the scheduler in `stateful`.
+    """
     CHECKPOINT_FAILED = "CHECKPOINT_FAILED"
+    """A learner's checkpoint failed, is damaged, or takes longer than the stop timeout.
+
+    Remedy: Repair the storage that the message names, or raise the stop timeout.
+    """
     MEMORY_TOO_SMALL = "MEMORY_TOO_SMALL"
+    """A learner's memory limit cannot hold the copy for its checkpoint.
+
+    Remedy: Raise the limit to the figure in the message, or use more nodes.
+    """
     WEIGHTS_REPLACED = "WEIGHTS_REPLACED"
+    """A script replaced the weights.
+
+    The message says whether the learner undid that.
+
+    Remedy: Load checkpoints before you enter the `Learner`.
+    """
     COPIES_GUESSED = "COPIES_GUESSED"
+    """Updates move some optimizer state, because it looks like a copy of the weights.
+
+    Remedy: Declare with `weight_copies` whether it is one.
+    """
     STATE_NOT_MERGED = "STATE_NOT_MERGED"
+    """Something is learned but not merged, such as a buffer, a frozen parameter or a master weight.
+
+    Remedy: Declare it with `merged_buffers`, `frozen_weights`, `weight_copies` or `placement`.
+    """
     STALLED = "STALLED"
+    """A learner hangs, or skips every step.
+
+    Remedy: Read its log, and restart it.
+    """
     NOT_STEPPING = "NOT_STEPPING"
+    """A learner runs forward passes, but has taken no step for many syncs.
+
+    Remedy: Restart it if it skips every step. Put a long evaluation inside `learner.paused()`.
+    """
     LOSS_DIVERGED = "LOSS_DIVERGED"
+    """One learner's loss rose, and that of its peers did not.
+
+    Remedy: Check its data and hardware, unless its data changed on purpose.
+    """
     LOSS_SPIKE = "LOSS_SPIKE"
+    """The loss of most learners rose.
+
+    Remedy: If it does not recover, restore an earlier snapshot.
+    """
     LEARNER_DIFFERS = "LEARNER_DIFFERS"
+    """One learner's loss or pushes differ widely from those of its peers.
+
+    Remedy: Check its labels, tokenizer, code and hardware, unless its data differs on purpose.
+    """
     SAME_BATCHES = "SAME_BATCHES"
+    """Two learners train on the same batches.
+
+    Remedy: Split the data by `learner.rank_shard`, or seed its generator with `learner.seed()`.
+    """
     DATA_REPLAYED = "DATA_REPLAYED"
+    """A restarted learner or a branch trains data again.
+
+    Remedy: Use `learner.batches` or `learner.seed()`. In a branch, keep `num_learners`.
+    """
     DATA_NOT_RESUMED = "DATA_NOT_RESUMED"
+    """After a restart, a loader began anew, or continued at a place that could not be verified.
+
+    Remedy: If that is wrong, give `batches` the number of batches to skip as `start`.
+    """
     SHARDS_UNEVEN = "SHARDS_UNEVEN"
+    """One learner repeats its data shard, while another is far from the end of its own.
+
+    Remedy: Use data leases, or size the data shards by the learners' speeds.
+    """
     LEASES_UNUSED = "LEASES_UNUSED"
+    """The run leases its data, but a loader chooses its own samples.
+
+    Remedy: Give the loader a `FleetBatchSampler`.
+    """
     RATES_DIFFER = "RATES_DIFFER"
+    """The learners' learning rates differ widely at one global step.
+
+    Remedy: Pass the `scheduler`, or use `learner.progress`. For trainers, give the run a length.
+    """
     WORK_DISCARDED = "WORK_DISCARDED"
+    """Much of a learner's work does not reach the model.
+
+    Remedy: Change the setting that the message names.
+    """
     SCHEDULE_NOT_FITTED = "SCHEDULE_NOT_FITTED"
+    """A learning-rate schedule does not fit the run, or a guess has fitted it.
+
+    Remedy: Pass `scheduler_steps`. In a branch, set `branch_schedule`.
+    """
     TRAINER_LENGTH = "TRAINER_LENGTH"
+    """The run ends before its trainer would, neither has an end, or a trainer counts from 0 again.
+
+    Remedy: If that is not intended, change the run's length or the trainer's limit, or pass
+    `stage`.
+    """
     ENDING_GUESSED = "ENDING_GUESSED"
+    """After SIGTERM, a guess decided whether the code after the `with` block runs.
+
+    Remedy: Pass `exit_on_sigterm=False` if that code saves a checkpoint, and `True` if it saves a
+    final model.
+    """
     FEATURE_DISABLED = "FEATURE_DISABLED"
+    """One feature is off, because the installed version of a library lacks a name that it needs.
+
+    Remedy: Upgrade this package, or install the library's version from its lock file.
+    """
     TOKENS_NOT_COUNTED = "TOKENS_NOT_COUNTED"
+    """The run ends at `total_tokens`, but a learner counts samples or nothing.
+
+    Remedy: Declare the tokens as the message says.
+    """
     TOKENS_EXCEEDED = "TOKENS_EXCEEDED"
+    """The run ended more than 5 % above `total_tokens`, so the rate may not have decayed.
+
+    Remedy: Restore an earlier snapshot, or resume with more tokens.
+    """
     FRAGMENTS_UNMERGED = "FRAGMENTS_UNMERGED"
+    """The run ends before every fragment is merged once, so part of the model is untrained.
+
+    Remedy: Make the run longer.
+    """
     ENDED_EARLY = "ENDED_EARLY"
+    """The scripts ended long before the run's length was reached.
+
+    Remedy: Loop until `learner.finished`.
+    """
     FLATTENING_SKIPPED = "FLATTENING_SKIPPED"
+    """The hub is too small for flattening, so rounds take Nesterov's plain step.
+
+    Remedy: Give it the cores, memory or synchronizer shards that the message names.
+    """
     RELAY_LOST = "RELAY_LOST"
+    """A site's relay is gone, so its link carries the traffic of every learner.
+
+    Remedy: Restart the relay.
+    """
     RELAY_UNUSED = "RELAY_UNUSED"
+    """A relay serves no learner.
+
+    Remedy: Compare its `--site` with the learners' `DILOCO_SITE`, and check that they reach it.
+    """
     # storage
     STORE_CORRUPT = "STORE_CORRUPT"
+    """A file in a store is damaged.
+
+    A running process repairs it, and a starting one exits.
+
+    Remedy: Check that disk, and take a snapshot.
+    """
     STORE_LOST = "STORE_LOST"
+    """A store that held the run is missing or empty."""
     STORE_TOO_NEW = "STORE_TOO_NEW"
+    """A later release wrote the store."""
     STORE_REMOVED = "STORE_REMOVED"
+    """The store was deleted while in use."""
     STORE_LOCKED = "STORE_LOCKED"
+    """Another process holds the store."""
     DISK_FULL = "DISK_FULL"
+    """The disk is full."""
     STORAGE_FAILED = "STORAGE_FAILED"
+    """A file or object could not be read or written."""
     MEMBERSHIP_UNAVAILABLE = "MEMBERSHIP_UNAVAILABLE"
+    """Redis does not answer."""
     # tapes
     TAPE_NOT_FOUND = "TAPE_NOT_FOUND"
+    """There is no tape at that path."""
     TAPE_CORRUPT = "TAPE_CORRUPT"
+    """The tape is damaged."""
     TAPE_TOO_NEW = "TAPE_TOO_NEW"
+    """A later release wrote the tape."""
     NOT_REPLAYABLE = "NOT_REPLAYABLE"
+    """The tape lacks records, or a loop other than the shipped trainer took part."""
     REPLAY_DIVERGED = "REPLAY_DIVERGED"
+    """A replayed round differs from the recorded one."""
     # other
     UNIMPLEMENTED = "UNIMPLEMENTED"
+    """The other process does not support the call."""
     INTERNAL = "INTERNAL"
+    """An unexpected error occurred, which is probably a bug."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,7 +2,7 @@
 
     diloco run --learners 2 --global-steps 100 -- deepspeed --num_gpus 2 examples/deepspeed_zero.py
 
-See docs/tutorials/deepspeed.md.
+See docs/integrations.md#deepspeed.
 """
 
 import argparse

@@ -2,7 +2,7 @@
 
     diloco run --name nano --learners 2 --global-steps 300 -- python nanogpt.py LICENSE
 
-docs/tutorials/nanogpt.md explains the lines that differ from a loop without a fleet.
+docs/getting-started.md explains the lines that differ from a loop without a fleet.
 """
 
 import math

@@ -4,7 +4,7 @@
 #   DILOCO_ADDRESS=hub.example.org:50051 sbatch --job-name a --array 0-1 island.sbatch train.py --lr 3e-4
 #
 # The arguments go to torchrun. Options of sbatch override those below, and DILOCO_* variables reach
-# your script. Submit from a folder that all nodes share. See docs/schedulers.md.
+# your script. Submit from a folder that all nodes share. See docs/launching.md.
 #
 #SBATCH --job-name=a
 #SBATCH --array=0

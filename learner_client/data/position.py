@@ -2,7 +2,7 @@
 
 The record is taken at every inner step. It goes into the learner's checkpoints, and with each
 report to the leader, which stores it and returns it to the shard's next process. See
-docs/resuming-data.md for the rule.
+docs/checkpoints.md#resuming-data for the rule.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decides whether a loader has the data of a record, and at which place it continues.
 
-See docs/resuming-data.md for the rule.
+See docs/checkpoints.md#resuming-data for the rule.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides at which global step a run ends. See docs/run-length.md."""
+"""Decides at which global step a run ends. See docs/training-loop.md#a-runs-length."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands in docs/deploy-kubernetes.md fit the manifests in k8s/."""
+"""The commands in k8s/README.md fit the manifests in k8s/."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.deploy.manifests import (
 pytestmark = pytest.mark.integration
 
 
-DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
+DEPLOY = (ROOT / "k8s/README.md").read_text(encoding="utf-8")
 
 
 def test_the_commands_for_one_cluster_fit_what_runs_there() -> None:

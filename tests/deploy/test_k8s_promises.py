@@ -71,7 +71,7 @@ SETTINGS: dict[str, tuple[type, ...]] = {
     "evaluator": (EvaluatorSettings, LearnerSettings),
 }
 """Settings that each container may find in its environment; it refuses all others."""
-DEPLOY = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
+DEPLOY = (ROOT / "k8s/README.md").read_text(encoding="utf-8")
 COMPOSE = yaml.safe_load((ROOT / "compose/compose.yaml").read_text(encoding="utf-8"))["services"]
 
 

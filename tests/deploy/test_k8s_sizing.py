@@ -1,4 +1,4 @@
-"""Sizes that docs/sizing.md names follow from its formulas; k8s/ asks for them."""
+"""Sizes that docs/scale-out.md names follow from its formulas; k8s/ asks for them."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.support.deploy.manifests import (
 pytestmark = pytest.mark.integration
 
 
-PAGE = (ROOT / "docs/sizing.md").read_text(encoding="utf-8")
-SIZING = " ".join(PAGE.partition("## Synchronizer")[2].partition("\n## ")[0].split())
+PAGE = (ROOT / "docs/scale-out.md").read_text(encoding="utf-8")
+SIZING = " ".join(PAGE.partition("## Synchronizer\n")[2].partition("\n## ")[0].split())
 PROCESS = 300e6
 """Python and gRPC."""
 DEFAULTS = {x.name: x.default for x in settings_of(RunSettings)}

@@ -1,4 +1,4 @@
-"""The commands of docs/guide.md run as written, with CPUs for GPUs and one machine for all."""
+"""The commands of the guide and the runbook run as written, on the CPUs of one machine."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ import torch
 import yaml
 from safetensors.torch import load_model
 
+from benchmarks.harness.polling import wait_for
 from diloco_fleet.plan import free_ports
 from examples.pretrain import Transformer
-from tests.support.documents import ROOT, blocks, run_shell, started_shell
+from tests.support.documents import ROOT, blocks, page, run_shell, started_shell
 from tests.support.programs import require
 
 pytestmark = pytest.mark.release
@@ -27,6 +28,11 @@ LEARNED = 4.0
 def block_with(words: str, text: str = GUIDE) -> str:
     [block] = [x for x in blocks(text, "sh") if words in x]
     return block
+
+
+def on_free_ports(*texts: str) -> list[str]:
+    grpc, http = map(str, free_ports(0, 0))
+    return [x.replace(":50051", f":{grpc}").replace(":8080", f":{http}") for x in texts]
 
 
 def losses_in(printed: str) -> list[float]:
@@ -43,7 +49,7 @@ def two_nodes() -> list[tuple[str, dict[str, str]]]:
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    for name in ("examples", "k8s"):
+    for name in ("examples", "k8s", "LICENSE"):
         (tmp_path / name).symlink_to(ROOT / name)
     return tmp_path
 
@@ -92,9 +98,9 @@ def test_two_nodes_pass_the_check_of_an_island(clone):
 
 def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
     """One site has two nodes, and the other is started as for a rehearsal."""
-    port = str(free_ports(0)[0])
+    [guide] = on_free_ports(GUIDE)
     hub, east, watch = (
-        block_with(words).replace("50051", port)
+        block_with(words, guide)
         for words in ("diloco-synchronizer serve", "diloco-learner train", "diloco status")
     )
     issue, _, serve = hub.partition("\n")
@@ -116,3 +122,53 @@ def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
     model = Transformer(32, 4, 32)
     load_model(model, clone / "model/model.safetensors")
     assert model(torch.tensor([list(b"the value of the expression is th")])) < LEARNED
+
+
+@pytest.mark.timeout(600)
+def test_the_tasks_of_the_runbook_work_on_the_fleet_of_the_guide(clone):
+    guide, runbook, upgrading = on_free_ports(GUIDE, page("operations"), page("upgrading"))
+    issue, _, serve = block_with("diloco-synchronizer serve", guide).partition("\n")
+    serve = serve.replace("200k", "20M")
+    as_hub = serve.partition("diloco-synchronizer")[0]
+    show = block_with("diloco status", runbook)
+    as_operator = show.partition("diloco status")[0]
+    variables = {"HUB": "localhost", "PET_STANDALONE": "1", "PET_NPROC_PER_NODE": "1"}
+    (clone / "held_out.py").write_text(blocks(runbook)[0])
+
+    def start(stack, commands):
+        return stack.enter_context(started_shell(commands, clone, **variables))
+
+    def site(name):
+        return block_with("diloco-learner train", guide).replace("east-0", name)
+
+    def operate(commands):
+        return run_shell(as_operator + commands, clone, **variables)
+
+    def wait_for_status(pattern):
+        ask = f"{show.strip()} || true"  # A synchronizer that is starting does not answer.
+        wait_for(lambda: re.search(pattern, operate(ask)), pattern)
+
+    run_shell(issue, clone, **variables)
+    with contextlib.ExitStack() as hub, contextlib.ExitStack() as sites:
+        start(hub, serve)
+        start(sites, site("east-0"))
+        west = start(sites, site("west-0").strip() + " || echo exit code $?")
+        wait_for((clone / "snapshots/1.100/manifest.json").exists, "the first snapshot")
+        operate(block_with("certs issue", runbook))
+        start(sites, site("north-0"))
+        operate(block_with("diloco drain", runbook))
+        assert "exit code 80" in west()
+        wait_for_status("north-0 +live")
+        operate(blocks(upgrading, "sh")[0])
+        hub.close()
+        start(hub, as_hub + block_with("--sync-interval", runbook))
+        wait_for_status(r"(?s)30(\.0)?M.*north-0 +live")
+
+    operate(block_with("--skip-data", runbook))
+    with contextlib.ExitStack() as stack:
+        start(stack, serve.replace("20M", "150k"))
+        evaluator = start(stack, block_with("held_out.py", runbook))
+        [loss] = losses_in(start(stack, site("east-0"))())
+        evaluator()
+        assert loss < LEARNED
+        assert re.search(r"evaluat.*loss", operate(show))

@@ -14,13 +14,13 @@ from torch import nn
 
 import learner_client
 from learner_client import Learner
-from tests.support.documents import ROOT, blocks, run_shell
+from tests.support.documents import ROOT, blocks, page, run_shell
 from tests.support.learner.learner_kit import descend, make_model
 from tests.support.learner.served_synchronizer import served
 
-README, LOOP, TUTORIAL, FAQ = (
+README, LOOP, TUTORIAL = (
     (ROOT / name).read_text(encoding="utf-8")
-    for name in ("README.md", "docs/training-loop.md", "docs/tutorials/own-model.md", "docs/faq.md")
+    for name in ("README.md", "docs/training-loop.md", "docs/getting-started.md")
 )
 
 
@@ -59,14 +59,24 @@ def test_the_readme_script_passes_leader_kill(tmp_path):
     assert (result["leader_changes"], result["learners"]) == (1, 3)
 
 
-@pytest.mark.parametrize("marker", ["tokens_per_step", "learner.step(", 'mode="local"'])
-def test_the_loops_of_the_reference_count_every_step(marker):
+@pytest.mark.parametrize(
+    ("name", "marker"),
+    [
+        ("training-loop", "tokens_per_step"),
+        ("training-loop", "learner.step("),
+        ("training-loop", 'mode="local"'),
+        ("automatic", "automatic="),
+    ],
+)
+def test_the_loops_of_the_manual_count_every_step(name, marker, monkeypatch):
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters())
     names = {"model": model, "optimizer": optimizer, "loader": iter(torch.ones(3, 4))}
     with served() as running:
-        names |= {"address": running.address, "train_step": lambda _: descend(model, optimizer)}
-        exec(next(block for block in blocks(LOOP) if marker in block), names)
+        monkeypatch.setenv("DILOCO_ADDRESS", running.address)
+        monkeypatch.setenv("DILOCO_LEARNER_ID", "a")
+        names["train_step"] = lambda _: descend(model, optimizer)
+        exec(next(block for block in blocks(page(name)) if marker in block), names)
     assert names["learner"].local_step == 3
 
 
@@ -95,7 +105,7 @@ def test_the_script_of_the_tutorial_trains_to_the_end_of_its_schedule(tmp_path, 
 
 
 def test_documented_functions_and_learner_members_exist():
-    text = README + LOOP + TUTORIAL + FAQ
+    text = README + LOOP + TUTORIAL
     for name in re.findall(r"`([a-z_]+)\(", text):
         assert hasattr(learner_client, name), name
     for name in re.findall(r"\blearner\.([a-z_]+)", text):

@@ -13,25 +13,50 @@ from pathlib import Path
 import click
 import pytest
 
-from decoupled_diloco.config.fields import settings_of
+from decoupled_diloco.config.fields import parse_value, settings_of
 from decoupled_diloco.errors import (
     EXIT_TOLD_TO_LEAVE,
 )
+from diloco_fleet.chaos.scenario_file import parse_scenario
 from diloco_fleet.cli import diloco
 from diloco_fleet.local.settings import SECTIONS
 from learner_client.cli import cli as diloco_learner
+from scripts.docs_site import menu
+from scripts.write_docs import written_text
 from synchronizer_server.cli import cli as diloco_synchronizer
 from tests.support.core.diagram import diagram
+from tests.support.documents import anchors, blocks, page
 
 ROOT = Path(__file__).parents[2]
 PAGES = [
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")),
-    ROOT / "benchmarks/README.md",
+    *(ROOT / name / "README.md" for name in ("benchmarks", "compose", "tests/gpu")),
+    ROOT / "SECURITY.md",
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "k8s").rglob("README.md")),
 ]
 MANUAL = "\n".join(path.read_text(encoding="utf-8") for path in PAGES if path.stem != "commands")
 """The text of all pages but the one that is generated from the commands themselves."""
+
+
+def test_the_manual_can_be_read_in_an_afternoon():
+    """Counts as `wc -w` does, with code and tables, and with the prose around generated tables."""
+    paths = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    words = {path: len(written_text(path).split()) for path in paths}
+    assert sum(words.values()) <= 38_000
+    assert words[ROOT / "README.md"] <= 1_000
+    assert words.pop(ROOT / "docs/api.md") < 50, "it only names the modules that MkDocs renders"
+    assert sum(count > 0 for count in words.values()) <= 28
+
+
+def test_the_readme_lists_every_page():
+    listed = {ROOT / name for section in menu()[1:] for names in section.values() for name in names}
+    assert set((ROOT / "docs").rglob("*.md")) <= listed
+
+
+def test_the_example_scenario_is_valid():
+    [text] = blocks(page("chaos"), "toml")
+    assert parse_scenario(text, "example", where="chaos.md").faults
 
 
 def test_the_diagram_is_drawn_from_the_table():
@@ -53,12 +78,12 @@ def test_test_files_named_in_the_documents_exist():
 
 
 def test_example_settings_exist_and_have_valid_values():
-    blocks = re.findall(r"```toml\n(\[run\].*?)```", MANUAL, re.DOTALL)
-    assert blocks
-    for section, values in (item for block in blocks for item in tomllib.loads(block).items()):
-        known = {s.name for s in settings_of(SECTIONS[section])}
-        assert set(values) <= known, section
-        converted = {k: tuple(v) if isinstance(v, list) else v for k, v in values.items()}
+    examples = re.findall(r"```toml\n(\[run\].*?)```", MANUAL, re.DOTALL)
+    assert examples
+    for section, values in (item for block in examples for item in tomllib.loads(block).items()):
+        known = {s.name: s for s in settings_of(SECTIONS[section])}
+        assert set(values) <= set(known), section
+        converted = {k: parse_value(known[k], v, section) for k, v in values.items()}
         SECTIONS[section](**converted)
 
 
@@ -94,8 +119,7 @@ def test_links_lead_to_files_and_headings(path):
         target = path.parent / name if name else path
         assert target.exists(), name
         if anchor:
-            headings = re.findall(r"(?m)^#+ (.*)", target.read_text("utf-8").lower())
-            assert anchor in {re.sub(r"[^\w -]", "", x).replace(" ", "-") for x in headings}
+            assert anchor in anchors(target), f"{name}#{anchor}"
 
 
 def test_a_drained_learner_exits_with_the_documented_code():

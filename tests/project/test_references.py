@@ -54,13 +54,13 @@ def test_the_names_of_all_settings_are_current():
     assert NAMES.read_text(encoding="utf-8") == names(), "run make docs"
 
 
-def test_the_metric_tables_are_current():
+def test_the_tables_of_codes_and_metrics_are_current():
     assert REFERENCE.read_text(encoding="utf-8") == reference(), "run make docs"
 
 
 def test_every_reason_code_is_explained_once():
     section = reference().split("## Reason codes")[1].split("\n## ")[0]
-    assert sorted(re.findall(r"`([A-Z_]+)`", section)) == sorted(Reason)
+    assert sorted(re.findall(r"(?m)^\| `([A-Z_]+)` \| \w", section)) == sorted(Reason)
 
 
 @pytest.mark.parametrize("section", SECTIONS)

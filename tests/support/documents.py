@@ -16,6 +16,20 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
+def page(name: str) -> str:
+    return (ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8")
+
+
+def anchors(path: Path) -> set[str]:
+    """Returns the anchors of a page's headings. A comment in a code block is no heading."""
+    prose = re.sub(r"(?s)```.*?```", "", path.read_text(encoding="utf-8").lower())
+    return {anchor_of(heading) for heading in re.findall(r"(?m)^#+ (.*)", prose)}
+
+
+def anchor_of(heading: str) -> str:
+    return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+
+
 def blocks(text: str, language: str = "python") -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 

@@ -10,7 +10,7 @@ labels:
   - pairs:
       app.kubernetes.io/name: decoupled-diloco
       app.kubernetes.io/part-of: decoupled-diloco
-# No hash suffix: settings are changed while the fleet is stopped (docs/deploy-kubernetes.md), and a
+# No hash suffix: settings are changed while the fleet is stopped (k8s/README.md), and a
 # new name would trigger a rolling restart of the synchronizers.
 generatorOptions:
   disableNameSuffixHash: true

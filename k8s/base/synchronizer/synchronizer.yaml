@@ -92,7 +92,7 @@ spec:
             #   + DILOCO_MAX_STAGED_MB: pushes in flight
             # This is enough for 45M parameters; 100M need 0.3 + 1.6 + 0.5 GiB. The request equals
             # the limit, so node memory pressure does not evict the leader.
-            # docs/sizing.md has the formulas.
+            # docs/scale-out.md has the formulas.
             requests: {cpu: 500m, memory: 1536Mi, ephemeral-storage: 512Mi}
             limits: {cpu: "2", memory: 1536Mi, ephemeral-storage: 4Gi}
           securityContext: &container-security

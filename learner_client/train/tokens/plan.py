@@ -27,7 +27,7 @@ _INDEXED_FROM_BYTES: Final = 1 << 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CorpusOptions:
-    """The settings that shape a corpus; see docs/data.md.
+    """The settings that shape a corpus; see docs/models.md#training-data.
 
     Attributes:
         text_field: the field of a record that holds the text.

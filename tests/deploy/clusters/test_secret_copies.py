@@ -50,7 +50,7 @@ def test_copying_keeps_the_labels_that_restrict_pods(hub, start_cluster):
 
 
 def test_an_operator_gets_its_certificate_as_documented(hub, tmp_path):
-    document = (ROOT / "docs/deploy-kubernetes.md").read_text(encoding="utf-8")
+    document = (ROOT / "k8s/README.md").read_text(encoding="utf-8")
     [script] = re.findall(r"(?ms)^mkdir .*?^done$", document)
     run("bash", "-euc", script, cwd=tmp_path)
     found = {x.name: x.read_text() for x in (tmp_path / "operator").iterdir()}

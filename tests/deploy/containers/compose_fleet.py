@@ -84,7 +84,7 @@ class ComposeFleet:
         return run("docker", "compose", *flags, *arguments, check=check, environ=self.environ)
 
     def act_as_operator(self, folder: Path) -> None:
-        """Copies the operator's certificate into a folder, as in docs/deploy-compose.md."""
+        """Copies the operator's certificate into a folder, as in compose/README.md."""
         self.compose("--profile", "tools", "create", "--no-build", "operator")
         self.compose(
             "--profile", "tools", "cp", f"operator:{CERTS}/operator/operator/.", str(folder)

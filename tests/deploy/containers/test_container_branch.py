@@ -44,7 +44,7 @@ def shell(fleet: ComposeFleet, command: str) -> str:
 def test_a_branch_ends_beside_its_parent_and_leaves_its_snapshot_alone(
     parent: ComposeFleet, request: pytest.FixtureRequest
 ) -> None:
-    """Follows docs/deploy-compose.md."""
+    """Follows compose/README.md."""
     parent.rises()
     parent.diloco("snapshot")
     name, checksums = shell(parent, "ls snapshots").strip(), "sha256sum snapshots/*/*"

@@ -34,7 +34,7 @@ recovery_s = 60
 
 
 def test_a_fleet_changes_over_to_small_disks_one_at_a_time(fleet: ComposeFleet) -> None:
-    """As in docs/deploy-compose.md, a synchronizer without a store refills from the other."""
+    """As in compose/README.md, a synchronizer without a store refills from the other."""
     fleet.wait_whole()
     known = set(fleet.learners("live"))
     before, (leader, term) = fleet.global_step(), wait_for(fleet.leader, "a leader")

@@ -66,7 +66,7 @@ def test_shard_kill_passes(sharded: ShardedFleet, tmp_path: Path) -> None:
 
 
 def test_a_snapshot_changes_the_number_of_shards(sharded: ShardedFleet) -> None:
-    """Follows docs/deploy-compose.md to no shards, and returns to two without a snapshot."""
+    """Follows compose/README.md to no shards, and returns to two without a snapshot."""
     sharded.wait_whole()
     before = sharded.global_step()
     sharded.diloco("snapshot")

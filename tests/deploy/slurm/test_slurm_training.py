@@ -1,4 +1,4 @@
-"""Real islands that are submitted as in docs/schedulers.md, with TLS between the hosts."""
+"""Real islands that are submitted as in docs/launching.md, with TLS between the hosts."""
 
 from __future__ import annotations
 
