@@ -14,10 +14,12 @@ from diloco_fleet.admin.operator_client import fleet_options, open_operator
 def command(learner: str, reason: str, **fleet: object) -> None:
     """Ask a learner to finish its step and leave.
 
-    LEARNER is an id from `diloco status`. The other learners continue without waiting for it. The
-    learner exits with code 80, and `diloco run` does not restart it. It rejoins only when its
-    process is started again, for example by `diloco run --resume`. With fixed data shards, a new
-    id may take over its shard until then.
+    LEARNER is an id from `diloco status`. The other learners continue without waiting for it.
+
+    A script sees `learner.finished`, and ends with its own exit code. `diloco-learner` exits with
+    code 80, and `diloco run` does not restart the learner. It rejoins only when its process is
+    started again, for example by `diloco run --resume`. With fixed data shards, a new id may take
+    over its data shard until then.
     """
     with open_operator(fleet) as client:
         is_asked = client.drain(learner, reason)

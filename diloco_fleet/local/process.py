@@ -149,6 +149,7 @@ class Process:
         self._pid: int | None = None
         has_descendants = spec.has_descendants or spec.journal is not None
         self._has_reaper = has_descendants and sys.platform == "linux"
+        self._has_joined = False
         self._has_stepped = False
         self._failures: list[tuple[int, int]] = []
         self._root = root
@@ -172,6 +173,10 @@ class Process:
     def ended(self) -> bool:
         """True when it neither runs nor will be started again."""
         return self.state not in (State.RUNNING, State.WAITING)
+
+    def has_joined(self) -> bool:
+        """Whether a user's command has joined the fleet, in this start or an earlier one."""
+        return self._has_joined or self.attempt.progress().joined
 
     def start(self, now: float) -> None:
         """Starts the process.
@@ -258,6 +263,7 @@ class Process:
 
     def _final_state_of_command(self, exit_code: int, progress: AttemptProgress) -> State | None:
         """The state after an exit of a user's command; None if the restart policy decides."""
+        self._has_joined |= progress.joined
         self._has_stepped |= progress.num_steps > 0
         failure = failure_in(self.attempt.output(), has_remote_ranks=False)
         verdict = judge(exit_code, failure, progress, is_stopped=self._stop_requested)

@@ -293,10 +293,11 @@ class Supervisor:
         elif self._join_due is not None and now >= self._join_due:
             self._join_due = None
             for learner in self._learners:
-                if learner.pid is not None and not learner.attempt.progress().joined:
+                if learner.pid is not None and not learner.has_joined():
                     self._journal.warn(
-                        f"{learner.name} has not joined the fleet yet; it must enter a Learner or "
-                        f"Island, or use a callback. Its output: {learner.spec.log}"
+                        f"{learner.name} has not joined the fleet yet. If it is not still "
+                        "starting, check that it enters a Learner or Island, or uses a callback. "
+                        f"Its output: {learner.spec.log}"
                     )
 
     def _check_progress(self) -> None:

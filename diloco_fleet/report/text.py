@@ -134,7 +134,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         ("tokens per second", _number(report.tokens_per_second)),
         ("rounds", f"{report.rounds:,}"),
         ("rounds lost", f"{report.rounds_lost:,}"),
-        ("goodput", _share(report.goodput)),
+        ("goodput", _share(report.goodput, " of the learners' time was spent in steps")),
         ("uptime", _share(report.uptime)),
         ("window", _number(report.window_s, "s")),
         ("participation", _share(report.participation)),
@@ -151,7 +151,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
             "-"
             if overhead is None
             else f"median {overhead.median_s * 1e3:.2f} ms, p99 {overhead.p99_s * 1e3:.2f} ms, "
-            f"{overhead.share:.2%} of the loop",
+            f"{overhead.share:.2%} of the loop; a longer step lowers that share",
         ),
         *([] if report.data is None else [("data", _ledger(report.data))]),
         *([("export the model", report.export_command)] if report.export_command else []),
@@ -193,8 +193,8 @@ def _number(value: float | None, unit: str = "") -> str:
     return f"{text} {unit}".strip()
 
 
-def _share(value: float | None) -> str:
-    return "-" if value is None else f"{value:.1%}"
+def _share(value: float | None, meaning: str = "") -> str:
+    return "-" if value is None else f"{value:.1%}{meaning}"
 
 
 def _by_process(restarts: Mapping[str, int]) -> str:

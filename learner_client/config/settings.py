@@ -38,9 +38,9 @@ class PassedSettings:
     )
     recover: str = choice(
         "peer",
-        "source of a learner's optimizer state at its start: peer (another learner, or else its "
-        "own checkpoint), checkpoint (the reverse order) or params (none, and no checkpoints by "
-        "default)",
+        "source of a learner's optimizer state at its start: peer (another learner, unless its "
+        "own checkpoint is recent), checkpoint (another learner only if it has none) or params "
+        "(neither, and no checkpoints by default)",
         Group.SAVING,
         of=RECOVER_MODES,
     )

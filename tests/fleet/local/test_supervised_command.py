@@ -264,6 +264,16 @@ def test_a_command_that_does_not_join_is_pointed_out(fleet):
     assert supervise(fleet, FOREVER, stop_when=is_pointed_out, join_s=0).name == "drained"
 
 
+def test_a_restarted_command_counts_as_joined_before_it_joins_again(fleet):
+    script = f"test -e once && exit 1; touch once; {TRAINS} exit 1"
+    process = Process(command(fleet, "learner-0", script), RestartPolicy(), fleet.files.root)
+    for _ in range(2):
+        process.start(0.0)
+        wait_for(lambda: process.poll(0.0))
+    assert not process.attempt.progress().joined
+    assert process.has_joined()
+
+
 def test_the_tail_of_a_log_ends_before_the_summary_of_torchrun(tmp_path):
     log = tmp_path / "log"
     attempt = Attempt(log, None)
