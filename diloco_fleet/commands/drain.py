@@ -16,7 +16,7 @@ def command(learner: str, reason: str, **fleet: object) -> None:
 
     LEARNER is an id from `diloco status`. The other learners continue without waiting for it.
 
-    A script sees `learner.finished`, and ends with its own exit code. `diloco-learner` exits with
+    A script sees `learner.draining`, and ends with its own exit code. `diloco-learner` exits with
     code 80, and `diloco run` does not restart the learner. It rejoins only when its process is
     started again, for example by `diloco run --resume`. With fixed data shards, a new id may take
     over its data shard until then.
