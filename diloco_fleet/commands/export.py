@@ -79,7 +79,7 @@ def _upload_description(source: Path, out: Url) -> None:
 def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     files, forms = export
     adapters = [out / x.folder if x.folder else out for x in forms if x.adapter_config]
-    where = str(files[0]) if len(files) == 1 else f"{len(files) - 1} shards in {out}"
+    where = str(files[0]) if len(files) == 1 else f"{len(files) - 1} files in {out}"
     if adapters:
         where = str(out)
     click.echo(
@@ -124,7 +124,10 @@ def _report(model: PublishedModel, export: Export, out: Path | Url) -> None:
     help="the model's own dtypes, or the full precision of the published copy",
 )
 @click.option(
-    "--max-shard-size", default="5GB", show_default=True, help="a larger model is split into shards"
+    "--max-shard-size",
+    default="5GB",
+    show_default=True,
+    help="a larger model is split into several files",
 )
 @click.option(
     "--timeout",

@@ -29,14 +29,15 @@ from diloco_fleet.admin.status import LEADING, StatusClient
 def command(lost_hub: bool, yes: bool, timeout_s: float, **fleet: object) -> None:
     """Force a failover when the leader and Redis are both down.
 
-    The hub is the site that hosts the leader and Redis. A standby that reaches either of them needs
+    The hub is the place that has the leader and Redis. A standby that reaches either of them needs
     no help. A standby that reaches neither cannot distinguish an outage from a network partition,
     so it waits for this command.
 
     Name the standby with --address. It resumes from its last complete round, in a term higher than
-    any the hub can reach. The forced promotion survives restarts and lasts until Redis answers and
-    confirms it. If the hub is only partitioned, the rounds that it merges meanwhile are discarded
-    when the partition heals. The command shows this risk and asks for confirmation.
+    any the old leader can reach. The forced promotion survives restarts and lasts until Redis
+    answers and confirms it. If the hub is only partitioned, the rounds that its leader merges
+    meanwhile are discarded when the partition heals. The command shows this risk and asks for
+    confirmation.
 
     The command fails with HUB_ANSWERS if the standby reaches a leader, or a Redis in which a leader
     holds the lease. In that case stop the leader instead, and an in-sync standby takes over without
@@ -74,7 +75,7 @@ def describe(address: str, cut: admin_pb2.PromoteResponse) -> list[str]:
         f"{address} would resume from global step {cut.global_step} of term {cut.record_term}: "
         f"{missing}{silent}",
         f"tokens merged up to that step: {tokens}",
-        "if the hub is only partitioned, every round that it merges after global step "
+        "if the hub is only partitioned, every round that its leader merges after global step "
         f"{cut.global_step} will be discarded. When the partition heals, the old leader becomes a "
         "standby, and its learners lose their training on the fragments merged here meanwhile",
         "until Redis answers again, new rounds are stored only on this synchronizer",

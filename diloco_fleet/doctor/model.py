@@ -30,7 +30,7 @@ def _read_both_ends(tokens: CachedTokens) -> None:
     deadline, ends = time.monotonic() + _READ_S, [range(1), range(len(tokens) - 1, len(tokens))]
     if tokens.read(ends, lambda: time.monotonic() > deadline) is None:
         raise DilocoError(
-            Reason.UNAVAILABLE, "the storage of the corpus's shards does not answer; check it"
+            Reason.UNAVAILABLE, "the storage of the corpus's token shards does not answer; check it"
         )
 
 

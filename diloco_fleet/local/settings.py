@@ -164,8 +164,8 @@ class FleetSettings(LauncherSettings):
     )
     shards: int = setting(
         1,
-        "processes among which each synchronizer divides the global model; 1 keeps it in the "
-        "synchronizer; see docs/scale-out.md",
+        "synchronizer shards: processes among which each synchronizer divides the global model; "
+        "1 keeps it in the synchronizer; see docs/scale-out.md",
         Group.SHARDS,
         bounds=(1, MAX_SHARDS),
     )

@@ -31,9 +31,15 @@ class Hub:
         UsageError: CONFIG_INVALID, naming the setting.
     """
 
-    shard_memory: float = quantity(64 * 2.0**30, SIZE, "memory that one shard may have")
-    shard_link: float = quantity(10e9, RATE, "a shard's bandwidth per second and direction")
-    shards: int | None = setting(None, "number of shards [default: the fewest that suffice]")
+    shard_memory: float = quantity(
+        64 * 2.0**30, SIZE, "memory that one synchronizer shard may have"
+    )
+    shard_link: float = quantity(
+        10e9, RATE, "a synchronizer shard's bandwidth per second and direction"
+    )
+    shards: int | None = setting(
+        None, "number of synchronizer shards [default: the fewest that suffice]"
+    )
     standby: bool = setting(False, "add a standby, with shards of its own")
     width: int | None = setting(
         None,

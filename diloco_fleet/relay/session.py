@@ -215,7 +215,7 @@ class Session(Obeying):
         request.incarnation.number = request.incarnation.term = 1  # An observer would have none.
         header = pb.UpdateHeader(shard_addresses=self.place.shard_addresses)
         if (fetched := await self._routes.fetch(header, request, [part])) is None:
-            raise DilocoError(Reason.STALE_BASE, f"the hub has a later version than {result}")
+            raise DilocoError(Reason.STALE_BASE, f"the leader has a later version than {result}")
         self._num_fetched += fetched[0].num_bytes
         return _updates_in(fetched[0], fragment)
 

@@ -139,7 +139,7 @@ def shard_lines(shards: Sequence[admin_pb2.ShardStatus]) -> list[str]:
     if len(shards) <= _MAX_LISTED_SHARDS:
         return lines
     failing = [line for line, x in zip(lines, shards, strict=True) if x.reason or not x.connected]
-    summary = f"{len(shards) - len(failing)} of {len(shards)} shards are serving"
+    summary = f"{len(shards) - len(failing)} of {len(shards)} synchronizer shards are serving"
     return [summary, *failing[:_MAX_LISTED_SHARDS]]
 
 

@@ -222,7 +222,7 @@ class DilocoCallback(LearnerCallback, Callback):
         if learner.settings.data_mode == "leases":
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "the callback splits data by fixed shards; serve data_mode = shards, or take the "
+                "the callback needs fixed data shards; serve data_mode = shards, or take the "
                 "leased samples with FleetBatchSampler and without split_data",
             )
         process = strategy.process_dataloader

@@ -173,8 +173,8 @@ class _Membership(LearnerCallback):
                 position = trainer.step
             except (CheckpointException, AssertionError):
                 logger.warning(
-                    "The checkpoint's data position belongs to another shard or number of ranks, "
-                    "so it is not used."
+                    "The checkpoint's data position belongs to another data shard or number "
+                    "of ranks, so it is not used."
                 )
                 self._replace_loader(per_step)
         if (num_steps := step - position) > 0:

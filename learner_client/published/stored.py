@@ -264,9 +264,10 @@ def _open_shards(
     if stored.missing and snapshot is None:
         raise UsageError(
             Reason.RUN_NOT_FOUND,
-            f"the model lies in {cut.num_shards} shards, and {root / names.SHARDS_FOLDER} lacks "
-            f"the store of shard {stored.missing[0]}; link their stores into that folder, or give "
-            "a snapshot or the host:port of the running synchronizer",
+            f"the model lies in {cut.num_shards} synchronizer shards, and "
+            f"{root / names.SHARDS_FOLDER} lacks the store of shard {stored.missing[0]}; link "
+            "their stores into that folder, or give a snapshot or the host:port of the running "
+            "synchronizer",
             path=root,
         )
     _allow_open_files(len(stored))

@@ -123,7 +123,7 @@ class CutReader:
 
     def _note_step(self, step: int) -> None:
         if self._held and self._step not in (None, step):
-            text = "%s: the hub has lost global step %d; reading global step %d instead"
+            text = "%s: the leader has lost global step %d; reading global step %d instead"
             _LOG.warning(text, self._name, self._step, step)
         self._step = step
 

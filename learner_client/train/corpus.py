@@ -247,7 +247,9 @@ def _summarize(plan: Plan, parts: list[Part], names: Sequence[str], max_bad: flo
             Reason.DATA_EMPTY, f"no text in {', '.join(names)}; give files that are not empty"
         )
     if count := sum(not x.is_in_folder for x in train):
-        plan.summary.notes.append(f"shards that learners read in place, so keep them: {count:,}")
+        plan.summary.notes.append(
+            f"token shards that learners read in place, so keep them: {count:,}"
+        )
 
 
 def _check_length(num_tokens: int, num_held_out: int, sequence_length: int) -> None:

@@ -65,7 +65,7 @@ class ShardedBatches:
         if not 0 <= shard < num_shards:
             raise UsageError(
                 Reason.CONFIG_INVALID,
-                f"shard {shard} does not exist: the run has shards 0 to {num_shards - 1}",
+                f"data shard {shard} does not exist: the run has data shards 0 to {num_shards - 1}",
                 shard=shard,
             )
         num_all = corpus.info.num_samples(sequence_length)
@@ -132,7 +132,7 @@ def _too_short(corpus: Corpus, length: int, batch_size: int, num_shards: int) ->
         )
     return UsageError(
         Reason.DATA_EMPTY,
-        f"the corpus is too short: {num_tokens} training tokens give a shard "
+        f"the corpus is too short: {num_tokens} training tokens give a data shard "
         f"{num_all // num_shards} sequences of {length}, one batch takes {batch_size}; "
         f"{num_shards} learners need {num_shards * batch_size * length + 1} tokens: give more "
         "text, or fewer learners, or a smaller batch_size or sequence_length",

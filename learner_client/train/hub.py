@@ -33,7 +33,9 @@ def find_files(setting: str, source: str, names: Iterable[str]) -> dict[str, Pat
         raise invalid_source(setting, source, f"is a file; give its folder, {folder.parent}")
     source = _HUB_PAGE.sub(r"\1", source)
     if folder.exists() or source.endswith(".json") or not _HUB_NAME.fullmatch(source):
-        raise invalid_source(setting, source, "is neither a folder nor a name on the hub")
+        raise invalid_source(
+            setting, source, "is neither a folder nor a name on the Hugging Face hub"
+        )
     try:
         import huggingface_hub  # noqa: PLC0415 - comes with the extras tokenizers and huggingface
     except ImportError as error:

@@ -30,8 +30,8 @@ class TrainSettings:
     preset: str = choice("tiny", f"model: {', '.join(PRESETS)}", Group.TRAINER)
     model: str = setting(
         "",
-        "Hugging Face architecture to train instead of a preset: a name on the hub, a folder or a "
-        "config.json",
+        "Hugging Face architecture to train instead of a preset: a name on the Hugging Face hub, "
+        "a folder or a config.json",
         Group.TRAINER,
         since="0.2.0",
     )
@@ -81,8 +81,8 @@ class TrainSettings:
     )
     tokenizer: str = setting(
         BYTES,
-        "bytes, or a Hugging Face tokenizer: a name on the hub, a folder or a tokenizer.json; a "
-        "Hugging Face model defaults to its own",
+        "bytes, or a Hugging Face tokenizer: a name on the Hugging Face hub, a folder or a "
+        "tokenizer.json; a Hugging Face model defaults to its own",
         Group.TRAINER,
     )
     total_global_steps: int = setting(
@@ -103,7 +103,9 @@ class TrainSettings:
         if self.learning_rate == 0.0:
             raise _invalid("learning_rate", self.learning_rate, "a number above 0")
         if not self.tokenizer:
-            raise _invalid("tokenizer", self.tokenizer, f"'{BYTES}', a name on the hub or a path")
+            raise _invalid(
+                "tokenizer", self.tokenizer, f"'{BYTES}', a name on the Hugging Face hub or a path"
+            )
         if self.architecture and self.preset != TrainSettings().preset:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,

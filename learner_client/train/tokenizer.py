@@ -127,7 +127,7 @@ class HFTokenizer:
             raise UsageError(
                 Reason.CONFIG_INVALID,
                 f"tokenizer file {path} cannot be read ({error.strerror}); "
-                f"give a folder, a name on the hub, a tokenizer.json, or '{BYTES}'",
+                f"give a folder, a name on the Hugging Face hub, a tokenizer.json, or '{BYTES}'",
                 path=path,
             ) from error
         if companions is None:

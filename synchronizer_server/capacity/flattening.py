@@ -135,7 +135,7 @@ class FlatteningBudget:
         return (
             f"flattening takes {load * period_s:.2g} s per round on {self._cores:g} of the hub's "
             f"cores, but a round is due every {period_s:.2g} s; give {holder} {needed} cores and "
-            f"--threads {needed} (in diloco run, --merge-threads), or add shards"
+            f"--threads {needed} (in diloco run, --merge-threads), or add synchronizer shards"
         )
 
     def _lack_of_memory(self, hub: Hub) -> str:
@@ -143,6 +143,6 @@ class FlatteningBudget:
             if limit < need:
                 return (
                     f"a process of the hub has {limit / 1e9:.3g} GB of memory, but needs "
-                    f"{need / 1e9:.3g} GB to flatten; give it more, or add shards"
+                    f"{need / 1e9:.3g} GB to flatten; give it more, or add synchronizer shards"
                 )
         return ""

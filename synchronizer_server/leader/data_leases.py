@@ -31,8 +31,8 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     if state.data is None:
         raise DilocoError(
             Reason.CONFIG_CONFLICT,
-            "this run does not lease its data: train on the shard assigned at Join, or start the "
-            "synchronizer with data_mode = leases",
+            "this run does not lease its data: train on the data shard assigned at Join, or "
+            "start the synchronizer with data_mode = leases",
         )
     check_id(request.request_id, "request_id")
     incarnation = incarnation_from(request.incarnation)

@@ -139,7 +139,9 @@ class RoundWork:
         if not frozen or self._fragments.can_freeze:
             return frozen
         if not self._has_warned:
-            logger.warning("frozen layers may move, because a shard is too old; upgrade the shards")
+            logger.warning(
+                "frozen layers may move, because a synchronizer shard is too old; upgrade it"
+            )
         self._has_warned = True
         return []
 
@@ -154,7 +156,10 @@ class RoundWork:
         else:
             # A fragment is damped as a whole or not at all, or its tape would not replay.
             self._handle(ev.DampingSkipped(global_step=global_step))
-            action = "the loss may rise, because a shard is too old to damp it; upgrade the shards"
+            action = (
+                "the loss may rise, because a synchronizer shard is too old to damp it; "
+                "upgrade the shards"
+            )
         if global_step > self._quiet_until:
             log = logger.info if round_.damping < 1 else logger.warning
             log("round %d has unusually long pushes or few learners: %s", global_step, action)

@@ -113,7 +113,7 @@ class ShardedFragments:
         """See `Fragments`."""
         infos = [view.info for view in self._shards.views]
         if not all(x.can_skip_flattening for x in infos):
-            obstacle = "a shard is older than release 0.6.0; upgrade the shards"
+            obstacle = "a synchronizer shard is older than release 0.6.0; upgrade the shards"
         else:
             obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
         memory = tuple(x.memory_limit_bytes or math.inf for x in infos)

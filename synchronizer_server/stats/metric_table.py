@@ -106,7 +106,8 @@ _ROUNDS: Final = (
     ),
     gauge(
         "diloco_pace_seconds",
-        "Moving averages (step, quorum, sync), grace window, and shortest time between two rounds "
+        "Moving averages of an inner step (step), the wait for the quorum (quorum) and the time "
+        "from pull to update (sync); the grace window; and the shortest time between two rounds "
         "(opening).",
         "part",
     ),
@@ -132,7 +133,10 @@ _TRAFFIC: Final = (
         "codec",
     ),
     gauge("diloco_owners", "Deprecated: the connected shards; use `diloco_shard_up`."),
-    counter("diloco_sums_lost_total", "Rounds that were collected again after losing a shard."),
+    counter(
+        "diloco_sums_lost_total",
+        "Rounds that were collected again after losing a synchronizer shard.",
+    ),
     gauge("diloco_inflight_bytes", "Memory reserved for pushes in flight."),
     gauge(
         "diloco_inflight_limit_bytes", "Limit on memory for pushes in flight; further pushes wait."
@@ -210,7 +214,12 @@ _SAFETY: Final = (
 
 _SHARDS: Final = (
     gauge("diloco_shards", "Shards of this synchronizer; 0 if it holds the model itself."),
-    gauge("diloco_shard_up", "1 while a shard answers and has not failed.", "shard", "address"),
+    gauge(
+        "diloco_shard_up",
+        "1 while a synchronizer shard answers and has not failed.",
+        "shard",
+        "address",
+    ),
     gauge("diloco_shard_parameters", "Parameters in a shard's ranges.", "shard"),
     counter("diloco_shard_rounds_total", "Rounds that a shard logged for this leader.", "shard"),
     counter(

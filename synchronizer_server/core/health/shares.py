@@ -28,7 +28,7 @@ class Cause(StrEnum):
     """Why work is lost, and the remedy."""
 
     SHORT_SYNC = (
-        "The steps between a push and its update are a large part of its sync. Raise "
+        "The steps between a push and its update are a large part of a sync. Raise "
         "sync_interval, or lower overlap"
     )
     LATE_UPDATES = (

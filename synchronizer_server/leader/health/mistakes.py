@@ -131,7 +131,7 @@ class MistakeMonitor:
                 _FLEET,
                 f"{ahead.learner_id} has used up its data shard and repeats it, while "
                 f"{behind.learner_id} has read only {share} of its own. Use data_mode = leases, or "
-                "size each shard by its learner's tokens per second",
+                "size each data shard by its learner's tokens per second",
             )
 
     def _judge_rate(self, learner: Learner, rate: float) -> None:

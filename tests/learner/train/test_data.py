@@ -97,7 +97,7 @@ def test_windows_of_a_shard_are_counted_as_they_are_dealt(
         if dealt[num_shards - 1]:
             assert batches(shard, num_tokens, **sizes).num_windows == dealt[shard]
         else:
-            with pytest.raises(UsageError, match="give a shard 0 sequences"):
+            with pytest.raises(UsageError, match="give a data shard 0 sequences"):
                 batches(shard, num_tokens, **sizes)
 
 

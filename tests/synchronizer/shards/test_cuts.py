@@ -83,7 +83,7 @@ async def test_export_warns_and_takes_a_later_cut_after_a_shard_restarts(
     async with shard_kit.scripted(tmp_path, 2, RUN) as fleet:
         model, _ = await exported(fleet, monkeypatch, restart_before_the_second)
     assert model.global_step == 4
-    assert "the hub has lost global step 0" in caplog.text
+    assert "the leader has lost global step 0" in caplog.text
 
 
 @pytest.mark.parametrize("num_shards", [1, 2])
