@@ -8,6 +8,7 @@ exclude_docs: "!.*" # the workflow is linked
 not_in_nav: |
   /benchmarks/
   /k8s/
+  /tests/
   /SECURITY.md
 
 validation:
