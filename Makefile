@@ -40,7 +40,8 @@ PROOFS := $(sort determinism failover fuzz scripts $(subst _,-,$(patsubst benchm
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
 RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers \
-	test-lowest test-newest storm load fuzz docs test-slurm test-containers test-k8s
+	test-lowest test-newest test-lowest-torch test-newest-python \
+	storm load fuzz docs test-slurm test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
 KERNELS := setup.py $(wildcard decoupled_diloco/kernels/*.[ch])
 
@@ -67,11 +68,12 @@ help:
 	@echo 'make test-release the tests that .ci/run leaves out: $(RELEASE_PARTS)'
 	@echo 'make test-integrations   examples/ and their tests, with the real libraries in $(LAYER)'
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
-	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL; give TORCH=existing or TORCH=cuda'
+	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL, and a report to share; give TORCH=existing or TORCH=cuda'
 	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
 	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
+	@echo 'make test-lowest-torch, test-newest-python   the fast tests and fleets on torch 2.6, or Python 3.14; needs micromamba'
 	@echo 'make test-containers   run a fleet of containers and test it; starts an engine if need be'
 	@echo 'make test-k8s     start Kubernetes clusters here and test fleets on them; KUBECONFIG=FILE IMAGE=NAME:TAG tests yours'
 	@echo 'make test-slurm   start a private Slurm of two nodes here and test examples/slurm on it; needs root'
@@ -142,7 +144,8 @@ test-integrations test-release-integrations: $(LAYER)/.installed
 TEST_DEVICE ?= cuda
 .PHONY: test-gpu
 test-gpu: $(STAMP)
-	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes tests/gpu $(ARGS)
+	@TEST_DEVICE=$(TEST_DEVICE) $(PYTEST_ENV) $(BIN)/python $(PYTEST) -n 0 -vv -rs --fresh-processes \
+		-p tests.support.gpu_report tests/gpu $(ARGS)
 
 .PHONY: test-standin standin
 test-standin: $(STAMP)
@@ -201,6 +204,24 @@ test-lowest test-newest: test-%: $(STAMP)
 	@$(PYTEST_ENV) .make/$*/bin/python $(BOUNDS_PYTEST) $(BOUNDS_TESTS) $(ARGS)
 	@$(BIN)/python scripts/bounds_environment.py $* --venv .make/$* --integrations
 	@$(PYTEST_ENV) .make/$*/bin/python $(BOUNDS_PYTEST) $(BOUNDS_EXTRAS) $(ARGS)
+
+# conda-forge has Pythons with CPU builds of torch. The rest is installed as for a user's own torch.
+CONDA_lowest-torch := python=3.11 'pytorch=2.6=cpu_generic*'
+CONDA_newest-python := python=3.14 'pytorch=*=cpu_generic*'
+# A fleet of the shipped trainer, an island, and a script whose loader's workers get SIGTERM.
+VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training.py \
+	tests/learner/test_loader_workers.py tests/learner/test_ordinary_scripts.py \
+	-k 'one_learner_is_a_fleet or (every_copy and fsdp2 and not tp) or forkserver'
+
+.PHONY: test-lowest-torch test-newest-python
+test-lowest-torch test-newest-python: test-%:
+	@command -v micromamba >/dev/null || { echo 'error: $@ needs micromamba on the PATH' >&2; exit 69; }
+	@rm -rf .make/$*
+	@micromamba create --yes --quiet --prefix '$(CURDIR)/.make/$*/conda' \
+		--override-channels --channel conda-forge $(CONDA_$*)
+	@PYTHON='$(CURDIR)/.make/$*/conda/bin/python' scripts/setup.sh --venv .make/$*/venv --torch existing
+	@$(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) -n 3 --tier=fast $(ARGS)
+	@TEST_DEVICE=cpu $(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) --fresh-processes $(VERSION_FLEETS) $(ARGS)
 
 # The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
 # stop later parts, so one long run shows every failure.

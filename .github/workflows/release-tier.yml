@@ -26,6 +26,8 @@ jobs:
           - test-trainers
           - test-lowest
           - test-newest
+          - test-lowest-torch
+          - test-newest-python
           - storm
           - load
           - fuzz
