@@ -34,7 +34,8 @@ def run_exporter(settings: EvaluatorSettings, stop: StopRequest, metrics: Journa
     Raises:
         DilocoError: a permanent refusal, or the export failed.
     """
-    logger.info("the learners train a model of their own, which this process only exports")
+    if not settings.evaluate_command.strip():
+        logger.info("the learners train a model of their own, which this process only exports")
     stop.defer_exit()
     is_done = settings.once or asyncio.run(_wait_for_end(settings, stop))
     try:
