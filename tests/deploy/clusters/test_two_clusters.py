@@ -38,26 +38,19 @@ def give_certificates(hub: Fleet, datacenter: Fleet, folder: Path, *members: str
         fleet.kubectl.run("apply", "--server-side", "--filename=-", given=certs("secrets", *flags))
 
 
-def balancer_of(hub: Fleet, service: str) -> str:
-    def look() -> list[dict[str, str]] | None:
-        return hub.kubectl.get("service", service)["status"]["loadBalancer"].get("ingress")
-
-    return wait_for(look, f"a load balancer for {service}")[0]["hostname"]
-
-
 def install(hub: Fleet, datacenter: Fleet, num_learners: int, **values: object) -> None:
     """Installs a hub with two shards and the learners of dc-a, and waits until they are ready."""
     values |= {"tls": {"mode": "secrets"}, "synchronizer": {"shards": 2}}
     values |= {"datacenters": {"dc-a": num_learners}}
     hub.install(role="hub", **values)
-    addresses = [balancer_of(hub, service) for service in SYNCHRONIZERS]
+    addresses = [hub.balancer(service)["hostname"] for service in SYNCHRONIZERS]
     if "router" in values:
-        values["router"] |= {"address": balancer_of(hub, "router")}
+        values["router"] |= {"address": hub.balancer("router")["hostname"]}
     if "standby" in values:
         run("scripts/k8s-copy-standby.sh", "hub", "dc-a")
     datacenter.install(role="datacenter", datacenter="dc-a", hub={"addresses": addresses}, **values)
     if "standby" in values:
-        address = f"--set=standby.address={balancer_of(datacenter, 'standby-router')}"
+        address = f"--set=standby.address={datacenter.balancer('standby-router')['hostname']}"
         hub.helm("upgrade", "run", "k8s/chart", "--reuse-values", address)
     hub.wait_ready(redis=1, synchronizer=2, shard=4)
     datacenter.wait_ready(learner=num_learners)
@@ -194,12 +187,6 @@ def share_through(leader: str, home: Fleet, other: Fleet) -> float:
     return received / payload
 
 
-def kill(fleet: Fleet, pod: str) -> None:
-    """Ends a pod's processes without a chance to hand over, and has the pod replaced."""
-    fleet.kubectl.attempt("exec", pod, "--", "sh", "-c", "kill -KILL -1")
-    fleet.kubectl.run("delete", "pod", pod, "--grace-period=1")
-
-
 def num_in_sync(status: Object) -> int:
     return sum(x["in_sync"] for x in status["replication"]["replicas"])
 
@@ -225,13 +212,13 @@ def test_payloads_bypass_the_leader_and_killed_pods_lose_no_round(start_cluster,
     before = share_through(first, hub, datacenter)
     report(f"the leader received {before:.2%} of the payloads' bytes")
 
-    kill(hub, f"{first}-shard-1")
+    hub.kill(f"{first}-shard-1")
     wait_for_rounds(3, hub, datacenter)
     second = settled_leader(hub, 1)
     assert second != first
-    kill(hub, second)
+    hub.kill(second)
     wait_for_rounds(3, hub, datacenter)
-    kill(hub, min(hub.pods("router")))
+    hub.kill(min(hub.pods("router")))
     wait_for_rounds(3, hub, datacenter)
     after = share_through(first, hub, datacenter)
 

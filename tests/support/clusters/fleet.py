@@ -29,15 +29,15 @@ VALUES = {
 
 
 class Fleet:
-    """The part of a fleet that is in one cluster."""
+    """The part of a fleet that is in one namespace of a cluster."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, namespace: str = NAMESPACE) -> None:
         self.cluster = cluster
-        self.kubectl = cluster.kubectl(NAMESPACE)
+        self.kubectl = cluster.kubectl(namespace)
 
     def helm(self, *arguments: str, given: str = "") -> None:
         """Runs helm in the fleet's namespace."""
-        where = (f"--kube-context={self.cluster.plane.name}", f"--namespace={NAMESPACE}")
+        where = (f"--kube-context={self.kubectl.context}", f"--namespace={self.kubectl.namespace}")
         run("helm", *arguments, *where, given=given)
 
     def install(self, tree: Path = ROOT, /, **values: object) -> None:
@@ -49,7 +49,8 @@ class Fleet:
 
     def pods(self, component: str) -> dict[str, Object]:
         """Returns the pods of a component by name, including those that have ended."""
-        found = self.cluster.plane.items(f"pods?labelSelector={COMPONENT}={component}")
+        path = f"namespaces/{self.kubectl.namespace}/pods?labelSelector={COMPONENT}={component}"
+        found = self.cluster.plane.items(path)
         return {pod["metadata"]["name"]: pod for pod in found}
 
     def ready(self, component: str) -> set[str]:
@@ -59,6 +60,19 @@ class Fleet:
     def wait_ready(self, **counts: int) -> None:
         """Waits until each component has so many ready pods."""
         wait_for(lambda: {x: len(self.ready(x)) for x in counts} == counts, f"ready pods: {counts}")
+
+    def kill(self, pod: str) -> None:
+        """Ends a pod's processes without a chance to hand over, and has the pod replaced."""
+        self.kubectl.attempt("exec", pod, "--", "sh", "-c", "kill -KILL -1")
+        self.kubectl.run("delete", "pod", pod, "--grace-period=1")
+
+    def balancer(self, service: str) -> dict[str, str]:
+        """Waits for a Service's load balancer, and returns its ``ip`` and ``hostname``."""
+
+        def look() -> list[dict[str, str]] | None:
+            return self.kubectl.get("service", service)["status"]["loadBalancer"].get("ingress")
+
+        return wait_for(look, f"a load balancer for {service}")[0]
 
     def status(self, synchronizer: str) -> Object:
         """Returns a synchronizer's own status."""
