@@ -63,7 +63,7 @@ _ACCEPTED_BEFORE: Final = PushVerdict(
 
 
 SUM_LOST: Final = PushVerdict(
-    Outcome.DROPPED, Reason.UNAVAILABLE, "a synchronizer shard was lost; the round will pull again"
+    Outcome.DROPPED, Reason.UNAVAILABLE, "a shard was lost; the round will pull again"
 )
 
 
