@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 from benchmarks.training.hubs import addresses_of
 from benchmarks.training.learner import Job, Member
@@ -10,10 +11,15 @@ from benchmarks.training.model import Replica
 from benchmarks.training.plan import CHECKPOINT_PERIOD
 from decoupled_diloco.security.credentials import Security
 from learner_client import Learner
+from learner_client.checkpoint import transfer
+
+_STATE_CHUNK_BYTES: Final = 32_768
+"""A recovery shows progress by its chunks. A real one would take 13 steps on the scaled link."""
 
 
 def join(job: Job, replica: Replica) -> Member:
     """See `train`."""
+    transfer.CHUNK_BYTES = _STATE_CHUNK_BYTES  # type: ignore[attr-defined, misc]
     learner = Learner(
         replica.module,
         inner_state=replica.trainee,
