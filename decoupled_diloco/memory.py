@@ -3,6 +3,9 @@
 The first write to a new page costs several times as much as the arithmetic on it, and ``malloc``
 returns large blocks to the system when they are freed. An array from `empty` instead passes its
 pages on to a later array, once nothing refers to it any more.
+
+An array is *private* if no code outside this project ever refers to it. A fork that will not use
+this project's objects can give up such arrays; see `discard_private`.
 """
 
 from __future__ import annotations
@@ -32,6 +35,9 @@ fragments, whose rounds in flight take a larger share."""
 
 _REMEMBERED_RELEASES: Final = 8
 
+_PRIVATE: Final = weakref.WeakSet[mmap.mmap]()
+"""The mappings that are idle or hold a private array."""
+
 
 class Pool:
     """Recycles anonymous memory mappings. Thread-safe."""
@@ -44,18 +50,23 @@ class Pool:
         self._released_sizes: deque[int] = deque(maxlen=_REMEMBERED_RELEASES)
         self._used_bytes = self._missed_bytes = 0
 
-    def take(self, num_bytes: int) -> NDArray[np.uint8]:
+    def take(self, num_bytes: int, *, is_private: bool = False) -> NDArray[np.uint8]:
         """Returns an uninitialized array of bytes."""
         with self._lock:
             self._collect()
             mapping = self._reuse(num_bytes) or self._allocate(num_bytes)
             self._used_bytes += len(mapping)
             self._trim()
+        if is_private:
+            _PRIVATE.add(mapping)
+        else:
+            _PRIVATE.discard(mapping)
         array = np.frombuffer(mapping, dtype=np.uint8, count=num_bytes)
         weakref.finalize(array, self._free, mapping).atexit = False
         return array
 
     def _free(self, mapping: mmap.mmap) -> None:
+        _PRIVATE.add(mapping)
         self._freed.append(mapping)
         if self._lock.acquire(blocking=False):
             try:
@@ -114,15 +125,15 @@ def _new_mapping(num_bytes: int) -> mmap.mmap:
 _POOL: Final = Pool()
 
 
-def empty(num_elements: int, dtype: type[T]) -> NDArray[T]:
+def empty(num_elements: int, dtype: type[T], *, is_private: bool = False) -> NDArray[T]:
     """Returns an uninitialized, writable vector, like ``numpy.empty``."""
     num_bytes = num_elements * np.dtype(dtype).itemsize
     if num_bytes < _MIN_BYTES:
         return np.empty(num_elements, dtype=dtype)
-    return _POOL.take(num_bytes).view(dtype)
+    return _POOL.take(num_bytes, is_private=is_private).view(dtype)
 
 
-def zeros(num_elements: int, dtype: type[T]) -> NDArray[T]:
+def zeros(num_elements: int, dtype: type[T], *, is_private: bool = False) -> NDArray[T]:
     """Returns a vector of zeros that takes memory only once written, and none after it is freed.
 
     ``numpy.zeros`` does neither where ``malloc`` is tuned to keep large blocks.
@@ -130,4 +141,17 @@ def zeros(num_elements: int, dtype: type[T]) -> NDArray[T]:
     num_bytes = num_elements * np.dtype(dtype).itemsize
     if num_bytes < _MIN_BYTES:
         return np.zeros(num_elements, dtype=dtype)
-    return np.frombuffer(_new_mapping(num_bytes), dtype=dtype)
+    mapping = _new_mapping(num_bytes)
+    if is_private:
+        _PRIVATE.add(mapping)
+    return np.frombuffer(mapping, dtype=dtype)
+
+
+def discard_private() -> None:
+    """Frees the pages of all private arrays and of idle memory. For a new fork, in its only thread.
+
+    The arrays stay valid, but their values are lost. The parent's are not affected.
+    """
+    for mapping in _PRIVATE:
+        with contextlib.suppress(AttributeError, OSError):  # e.g. memory that a driver has pinned
+            mapping.madvise(mmap.MADV_DONTNEED)

@@ -46,6 +46,7 @@ from learner_client.private_names import log_warning
 PHASES = ("start", "checkpoint", "restore", "donation")
 _MAIN = Path("a.safetensors")
 _MAP_NORESERVE = 0x4000
+_RANKS_PER_MACHINE = 8
 _TIMEOUT_S = 600.0
 
 Shapes = dict[str, tuple[int, ...]]
@@ -170,7 +171,7 @@ class SimulatedIsland:
     def _without_data(self) -> Iterator[None]:
         """Replaces all that reads or writes values, which gets shorter with more ranks."""
         replaced = {
-            "checkpoint.copier.plain_copy": local_tensor,
+            "checkpoint.copier.private_copy": local_tensor,
             "checkpoint.rank_files.load_training_state": self._files.get,
             "checkpoint.registry.write_values": _nothing,
             "island.registry.digests_of": lambda x: [""] * len(x),
@@ -196,6 +197,7 @@ def registry_of(
     """Returns a rank's registry, with no background channel. ``options`` describe the model."""
     calls: Any = SimpleNamespace(rank=ranks.rank, world_size=ranks.world_size, held=HandleTable())
     vars(calls).update(jobs={}, transfers={}, in_order=contextlib.nullcontext, run=_nothing)
+    calls.machines = [rank // _RANKS_PER_MACHINE for rank in range(ranks.world_size)]
     parameters = IslandParameters(ranks, calls, model, optimizers=[optimizer], **options)
     ReplicaCheck(parameters, (), log_warning)  # By default, an island pays for it too.
     own = model, OptimizerState(model, optimizer), None, DataPosition(), None

@@ -31,10 +31,11 @@ from learner_client.checkpoint.checksums import SLAB_WORDS, Checksums, slabs_of
 from learner_client.checkpoint.outline import Tensors
 from learner_client.core.progress import note_progress
 from learner_client.model import devices
+from learner_client.model.buffer_pool import host_tensor_like
 from learner_client.model.events import StreamEvent
 from learner_client.model.optimizers import hookable_layers, layers_of
 from learner_client.model.safetensors_io import NotedTensors, noted, notes_of
-from learner_client.model.subclasses import is_encoded, plain_copy
+from learner_client.model.subclasses import is_encoded, private_copy
 from learner_client.model.tensors import local_tensor
 
 _LOG: Final = logging.getLogger("learner_client")
@@ -82,10 +83,10 @@ class StateCopier:
             for name, tensor in part.items():
                 note_progress()
                 if steady and _address_of(local := local_tensor(tensor)) in steady:
-                    copy[name] = torch.empty(local.shape, dtype=local.dtype, device="cpu")
+                    copy[name] = host_tensor_like(local)
                     late.setdefault(local.device, []).append((local, copy[name]))
                 else:
-                    copy[name] = plain_copy(tensor)
+                    copy[name] = private_copy(tensor)
         if late:
             # The allocator keeps a pool for each stream, so all checkpoints use the same one.
             self._streams |= {x: torch.Stream(x) for x in late.keys() - self._streams.keys()}

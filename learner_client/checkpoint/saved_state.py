@@ -15,6 +15,7 @@ from learner_client.checkpoint.outline import json_from, json_tensor
 from learner_client.core.counters import Counters, Totals
 from learner_client.core.origin import Origin
 from learner_client.data.leases import SavedLeases, saved_leases_from
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 
 _WITH_COPIES, _WITHOUT_COPIES = _FORMATS = (1, 2)
@@ -132,7 +133,7 @@ def saved_state_from(state: Mapping[str, torch.Tensor]) -> ResumePoint:
         saved = _read(state)
         published = dict(saved.published)
         for p, (version, stored) in saved.copies.items():
-            vector = stored.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+            vector = host_vector(len(stored)).copy_(stored.detach())
             digest = copy_digest(bytes_of(vector), DigestKind.of(version.digest))
             published[p] = (replace(version, digest=digest), vector)
         return replace(saved, published=published)

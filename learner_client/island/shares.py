@@ -111,7 +111,7 @@ class Shares:
         """Applies changes to ``base`` as the value ``result``, and spreads that as ``blocks``."""
         base, failure = self._shares[use["base"]] if "base" in use else None, None
         try:
-            values, digests = apply_changes(list(changes), base)
+            values, digests = apply_changes(list(changes), base, is_private=True)
             self._shares[use["result"]] = torch.from_numpy(values)
         except DilocoError as error:
             # The other ranks wait for this one's blocks. Rank 0 discards them after the error.

@@ -9,10 +9,23 @@ from decoupled_diloco import memory
 
 
 def host_vector(num_elements: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-    """Returns an uninitialized vector on the CPU, whatever the default device is."""
+    """Returns an uninitialized vector on the CPU, whatever the default device is.
+
+    It is private, so a script must never get it; see `learner_client.model.forked_workers`.
+    """
     if not num_elements:
         return torch.empty(0, dtype=dtype, device="cpu")
-    return torch.from_numpy(memory.empty(num_elements * dtype.itemsize, np.uint8)).view(dtype)
+    array = memory.empty(num_elements * dtype.itemsize, np.uint8, is_private=True)
+    return torch.from_numpy(array).view(dtype)
+
+
+def host_tensor_like(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a private, contiguous CPU tensor for a rare copy, whose memory is not recycled."""
+    num_bytes = tensor.numel() * tensor.dtype.itemsize
+    if not num_bytes:
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    array = memory.zeros(num_bytes, np.uint8, is_private=True)
+    return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
 
 
 class BufferPool:

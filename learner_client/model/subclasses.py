@@ -10,6 +10,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from learner_client.model.buffer_pool import host_tensor_like
 from learner_client.model.tensors import local_tensor
 
 
@@ -41,6 +42,14 @@ def plain_copy(tensor: Tensor, device: torch.device | str = "cpu") -> Tensor:
     local = local_tensor(tensor)
     values = torch.empty(local.shape, dtype=local.dtype, device=device)
     values.copy_(local)  # Its result may be of the subclass.
+    return values
+
+
+def private_copy(tensor: Tensor) -> Tensor:
+    """Like `plain_copy` to the CPU, for a copy that no script gets; see `host_tensor_like`."""
+    local = local_tensor(tensor)
+    values = host_tensor_like(local)
+    values.copy_(local)
     return values
 
 

@@ -14,6 +14,7 @@ from learner_client.checkpoint.saved_state import ResumePoint, SnapshotCut
 from learner_client.checkpoint.training_state import TrainingState
 from learner_client.data.leases import LeaseProgress, SavedLeases
 from learner_client.model.captures import Capture
+from learner_client.model.forked_workers import BufferGuard
 from learner_client.model.handles import Published
 from learner_client.model.observers import WeightObserver
 from learner_client.state.exchange import Exchange
@@ -54,6 +55,7 @@ class Boundary:
         self._model = model
         self._exchange = exchange
         self._observers = observers
+        self._buffers = BufferGuard()
         self._cut: SnapshotCut | None = None
 
     def cross(
@@ -99,12 +101,14 @@ class Boundary:
 
     def write_published(self) -> None:
         """Overwrites the model with the published copy."""
+        self._buffers.check()
         self._exchange.on_model_overwritten()
         for fragment, base in self._exchange.bases.items():
             self._model.write(self._layout().fragments[fragment], base, None)
 
     def write(self, updates: list[Update]) -> None:
         """Writes updates into the model, in order. See `Retention` for the steps that they keep."""
+        self._buffers.check()
         for update in updates:
             fragment = self._layout().fragments[update.fragment]
             pushed = self._exchange.merged_copy(update.fragment, update.version)
@@ -126,6 +130,7 @@ class Boundary:
         such a push went to a round after the cut, or the cut has a newer update of the fragment,
         which resets the counters anyway.
         """
+        self._buffers.check()
         core = self._exchange.core
         grant = self._exchange.grant
         cut = self._cut

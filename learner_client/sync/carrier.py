@@ -19,6 +19,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.captures import Capture, HostCapture
+from learner_client.model.forked_workers import keep_buffers_in_workers
 from learner_client.model.handles import Published, Residual
 from learner_client.model.parameters import (
     CapturesAhead,
@@ -164,6 +165,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self._parameters = parameters
         self._capturing = parameters if isinstance(parameters, CapturesAhead) else None
         self._staging = parameters if isinstance(parameters, StagesAhead) else None
+        if type(parameters) is not ModuleParameters:
+            keep_buffers_in_workers()
 
     @property
     def tensors(self) -> tuple[TensorSpec, ...]:
@@ -246,7 +249,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
             return None
 
         def apply(result: Version, held: torch.Tensor | None) -> torch.Tensor:
-            return self._stage(fragment, apply_ranges(fragment.index, result, ranges, held))
+            published = apply_ranges(fragment.index, result, ranges, held, is_private=True)
+            return self._stage(fragment, published)
 
         return Fetched(sum(x.num_bytes for x in ranges), apply)
 
@@ -254,7 +258,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self, fragment: Fragment, update: StagedUpdate, held: tuple[Version, torch.Tensor] | None
     ) -> torch.Tensor:
         """See `Carrier`."""
-        return self._stage(fragment, apply_update(update, held))
+        return self._stage(fragment, apply_update(update, held, is_private=True))
 
     def _stage(self, fragment: Fragment, published: torch.Tensor) -> torch.Tensor:
         if self._staging is not None:
@@ -308,7 +312,7 @@ class OuterGradient:
         self._wanted = wanted
         self.residual = feedback  # Writing over it saves a quarter of the encoding's time.
         if feedback is None and wanted.feedback_decay is not None:
-            self.residual = memory.empty(len(base), np.float32)
+            self.residual = memory.empty(len(base), np.float32, is_private=True)
 
     def encode(self, part: slice, *, compress: bool = True) -> tuple[types_pb2.Encoding, Payload]:
         """Encodes whole slabs of it. It uses zstd only if the format allows that too."""

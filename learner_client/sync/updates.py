@@ -153,18 +153,22 @@ class UpdateStager:
         )
 
 
-def apply_update(update: StagedUpdate, held: tuple[Version, torch.Tensor] | None) -> torch.Tensor:
+def apply_update(
+    update: StagedUpdate, held: tuple[Version, torch.Tensor] | None, *, is_private: bool = False
+) -> torch.Tensor:
     """Returns the resulting published copy, fp32 on the CPU. ``held`` is never modified.
 
     Args:
         update: the update.
         held: published copy of the fragment that is held now.
+        is_private: whether no script gets the result; see `decoupled_diloco.memory`.
 
     Raises:
         DilocoError: ``BASE_MISMATCH`` if a delta's base is not the held version,
             ``DIGEST_MISMATCH`` if the result differs from the synchronizer's, or a decoding error.
     """
-    vector, slabs = apply_changes([update.change(held)], None if held is None else held[1])
+    base = None if held is None else held[1]
+    vector, slabs = apply_changes([update.change(held)], base, is_private=is_private)
     return _verified(update.fragment, vector, slabs, update.result)
 
 
@@ -178,10 +182,15 @@ def _verified(fragment: int, vector: Floats, slabs: bytes, result: Version) -> t
 
 
 def apply_ranges(
-    fragment: int, result: Version, ranges: Sequence[RangeUpdate], held: torch.Tensor | None
+    fragment: int,
+    result: Version,
+    ranges: Sequence[RangeUpdate],
+    held: torch.Tensor | None,
+    *,
+    is_private: bool = False,
 ) -> torch.Tensor:
     """Like `apply_update`, for an update from shards. Either all ranges apply or none does."""
-    vector, slabs = apply_changes([change_of(x) for x in ranges], held)
+    vector, slabs = apply_changes([change_of(x) for x in ranges], held, is_private=is_private)
     return _verified(fragment, vector, slabs, result)
 
 
@@ -191,7 +200,7 @@ def change_of(update: RangeUpdate) -> RangeChange:
 
 
 def apply_changes(
-    changes: Sequence[RangeChange], held: torch.Tensor | None
+    changes: Sequence[RangeChange], held: torch.Tensor | None, *, is_private: bool = False
 ) -> tuple[Floats, bytes]:
     """Returns the new values of consecutive ranges, and the digests of their slabs.
 
@@ -201,7 +210,7 @@ def apply_changes(
         DilocoError: ``MALFORMED`` for a delta without ``held``.
     """
     at, end = (changes[0].start, changes[-1].stop) if changes else (0, 0)
-    vector = memory.empty(end - at, np.float32)
+    vector = memory.empty(end - at, np.float32, is_private=is_private)
     slabs = []
     for start, stop, is_full, terms in changes:
         part = slice(start - at, stop - at)

@@ -55,7 +55,7 @@ class Loop:
         if saves and self.learner._session:
             self.learner._root.states._writer.make_due()
         self.backward()
-        with mock.patch.object(copier, "plain_copy", wraps=plain_copy) as copy:
+        with mock.patch.object(copier, "private_copy", wraps=copier.private_copy) as copy:
             self.optimizer.step()
         copied = (local_tensor(x.args[0]) for x in copy.call_args_list)
         return sum(x.nbytes for x in copied if not x.is_cpu)
