@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import shutil
+import socket
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -51,6 +52,14 @@ _CPU_FILES: Final = {"": ("cpu.max",), "cpu": ("cpu.cfs_quota_us", "cpu.cfs_peri
 """Likewise, the files that hold the quota and its period."""
 
 
+def identity(root: Path = _ROOT) -> str:
+    """Returns a name that all processes of this machine share, on Linux in any container."""
+    try:
+        return (root / "proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return socket.gethostname()
+
+
 def cores(root: Path = _ROOT) -> float:
     """Returns the cores that this process may use, within the CPU quotas of its cgroups."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
@@ -92,10 +101,9 @@ def memory_groups(root: Path = _ROOT) -> list[MemoryGroup]:
             limit = _limit_of(cgroups[index:], root)
             if limit < _limit_of((), root):
                 # The path would not do, because each container sees its own cgroup as the root.
-                boot = (root / "proc/sys/kernel/random/boot_id").read_text().strip()
                 stat = _numbers(folder / "memory.stat")
                 held = sum(stat.get(x, 0) for x in files.held)
-                found.append(MemoryGroup(f"{boot}/{folder.stat().st_ino}", limit, held))
+                found.append(MemoryGroup(f"{identity(root)}/{folder.stat().st_ino}", limit, held))
     return found
 
 

@@ -3,6 +3,9 @@
 A rank *holds* a box of each of its tensors. It also *owns* a range of a vector in which tensors lie
 end to end. Where a box meets a range, they share a few *blocks*. This covers uneven and empty
 shards, replicas, pipeline stages and meshes of any shape without special cases.
+
+A block enters each machine once. Its holders there form a *group*, of which one receives it from
+the owner and passes it on to the others.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from learner_client.model.boxes import (
     shape_of,
     volume,
 )
-from learner_client.model.sharding import Holders, Shard
+from learner_client.model.sharding import Holders, Shard, Sharding
 
 _MAX_IMBALANCE: Final = 9 / 8
 """Ranges whose lengths differ by more keep their owners, who take turns at the longer ones."""
@@ -73,6 +76,25 @@ Blocks = Mapping[int, Sequence[Block]]
 """Blocks by the rank at the other end. Both ends list them in the same order."""
 
 
+class Parcel(NamedTuple):
+    """All blocks that go from one owner to one group, which travel as one message.
+
+    Attributes:
+        owner: the rank that sends them.
+        group: the ranks that get them. On the owner's machine, each holder is a group by itself.
+        blocks: in the same order on all of those ranks.
+    """
+
+    owner: int
+    group: tuple[int, ...]
+    blocks: Sequence[Block]
+
+    @property
+    def receiver(self) -> int:
+        """The rank that gets it from the owner."""
+        return _receiver(self.owner, self.group)
+
+
 class Routing(NamedTuple):
     """One rank's part in moving elements between the holders and the owners.
 
@@ -82,30 +104,43 @@ class Routing(NamedTuple):
             sends, and that is the owner itself if it is among them.
         sources: the same for its range, by the holder that sends them.
         writes: all blocks of its tensors, by their owner.
-        targets: all blocks of its range, by their holders.
+        inbound: the blocks of ``writes`` as parcels, in the same order.
+        outbound: all blocks of its range as parcels.
     """
 
     size: int
     reads: Blocks
     sources: Blocks
     writes: Blocks
-    targets: Blocks
+    inbound: Sequence[Parcel]
+    outbound: Sequence[Parcel]
 
     def without(self, rank: int) -> Routing:
         """Returns it without the blocks that stay on a rank, which both holds and owns them."""
-        blocks = self.reads, self.sources, self.writes, self.targets
-        return Routing(self.size, *({k: x for k, x in y.items() if k != rank} for y in blocks))
+        reads, sources, writes = (
+            {other: x for other, x in blocks.items() if other != rank}
+            for blocks in (self.reads, self.sources, self.writes)
+        )
+        inbound = [x for x in self.inbound if x.owner != rank]
+        outbound = [x for x in self.outbound if x.receiver != rank]
+        return Routing(self.size, reads, sources, writes, inbound, outbound)
 
 
 class Vector:
     """Runs that lie end to end.
 
+    Args:
+        runs: in order.
+        machines: a number for the machine of each rank.
+
     Attributes:
         starts: the position of each run, and then the length of the vector.
     """
 
-    def __init__(self, runs: Sequence[Run]) -> None:
+    def __init__(self, runs: Sequence[Run], machines: Sequence[int]) -> None:
         self._runs = runs
+        self._machines = machines
+        self._groups: dict[tuple[Sharding, Shard], tuple[int, ...]] = {}
         self.starts = list(itertools.accumulate((volume(x.box) for x in runs), initial=0))
 
     def with_nearest_owners(self, ranges: tuple[Range, ...]) -> tuple[Range, ...]:
@@ -132,17 +167,51 @@ class Vector:
 
     def routing(self, rank: int, ranges: Mapping[int, Sequence[int]]) -> Routing:
         """Returns a rank's routing, given the start and stop of each owner's range."""
-        reads, sources, writes, targets = (defaultdict[int, list[Block]](list) for _ in range(4))
-        for owner, block, is_source in self._held_by(rank, ranges):
-            writes[owner].append(block)
-            reads[owner] += [block] * is_source
+        reads, inbound = self._as_holder(rank, ranges)
+        writes: dict[int, list[Block]] = {}
+        for parcel in inbound:
+            writes.setdefault(parcel.owner, []).extend(parcel.blocks)
         start, stop = ranges.get(rank, (0, 0))
+        sources, outbound = self._as_owner(rank, start, stop)
+        return Routing(stop - start, reads, sources, writes, inbound, outbound)
+
+    def _as_holder(
+        self, rank: int, ranges: Mapping[int, Sequence[int]]
+    ) -> tuple[Blocks, list[Parcel]]:
+        reads = defaultdict[int, list[Block]](list)
+        parcels = defaultdict[tuple[int, tuple[int, ...]], list[Block]](list)
+        for owner, sharding, shard, block in self._held_by(rank, ranges):
+            parcels[owner, self._group_of(sharding, shard, owner)].append(block)
+            if sharding.source_for(shard.box, owner, len(self._machines)) == shard:
+                reads[owner].append(block)
+        # All ranks sort their parcels, so that any two agree on the order of their messages.
+        return dict(sorted(reads.items())), [Parcel(*x, parcels[x]) for x in sorted(parcels)]
+
+    def _as_owner(self, rank: int, start: int, stop: int) -> tuple[Blocks, list[Parcel]]:
+        sources = defaultdict[int, list[Block]](list)
+        parcels = defaultdict[tuple[int, ...], list[Block]](list)
         for run, shard, block in self._blocks_within(start, stop):
-            targets[shard.rank].append(block)
-            if run.placement.sharding.source_for(shard.box, rank) == shard:
+            sharding = run.placement.sharding
+            group = self._group_of(sharding, shard, rank)
+            if _receiver(rank, group) == shard.rank:
+                parcels[group].append(block)
+            if sharding.source_for(shard.box, rank, len(self._machines)) == shard:
                 sources[shard.rank].append(block)
-        blocks = ({k: x for k, x in y.items() if x} for y in (reads, sources, writes, targets))
-        return Routing(stop - start, *blocks)
+        return dict(sources), [Parcel(rank, x, parcels[x]) for x in sorted(parcels)]
+
+    def _group_of(self, sharding: Sharding, shard: Shard, owner: int) -> tuple[int, ...]:
+        """Returns the ranks that get a shard's blocks in one parcel from an owner."""
+        if self._machines[shard.rank] == self._machines[owner]:
+            return (shard.rank,)
+        if (sharding, shard) not in self._groups:
+            # A rank may hold a box under two tied names, and then needs it twice.
+            alike = defaultdict[tuple[int, int], list[Shard]](list)
+            for each in sharding.by_box[shard.box]:
+                alike[self._machines[each.rank], each.name_index].append(each)
+            for shards in alike.values():
+                group = tuple(x.rank for x in shards)
+                self._groups |= {(sharding, x): group for x in shards}
+        return self._groups[sharding, shard]
 
     def _overlaps(self, ranges: Iterable[Range]) -> Iterator[tuple[Range, int, int]]:
         """Yields the range, the rank and the number of elements of each block of a source."""
@@ -168,8 +237,8 @@ class Vector:
 
     def _held_by(
         self, rank: int, ranges: Mapping[int, Sequence[int]]
-    ) -> Iterator[tuple[int, Block, bool]]:
-        """Yields one holder's blocks, each after its owner and before whether it is the source."""
+    ) -> Iterator[tuple[int, Sharding, Shard, Block]]:
+        """Yields one holder's blocks, each after its owner, its sharding and its shard."""
         if not (spans := sorted((start, stop, owner) for owner, (start, stop) in ranges.items())):
             return
         starts, stops, _ = zip(*spans, strict=True)
@@ -182,10 +251,9 @@ class Vector:
                 first = bisect.bisect_right(stops, at + _position(run, (a for a, _ in box)))
                 end = bisect.bisect_right(starts, at + _position(run, (b - 1 for _, b in box)))
                 for start, stop, owner in spans[first:end]:
-                    is_source = sharding.source_for(shard.box, owner) == shard
                     cuts = _cuts(run, start - at, stop - at)
                     for block in _blocks_of(run, shard, cuts, at - start):
-                        yield owner, block, is_source
+                        yield owner, sharding, shard, block
 
     def _runs_within(self, start: int, stop: int) -> range:
         first = bisect.bisect_right(self.starts, start) - 1
@@ -201,6 +269,11 @@ def dense_strides(shape: tuple[int, ...]) -> tuple[int, ...]:
 def all_of(blocks: Blocks) -> list[Block]:
     """Returns the blocks of all ranks, in order."""
     return [block for each in blocks.values() for block in each]
+
+
+def _receiver(owner: int, group: Sequence[int]) -> int:
+    """The ranks of a group take turns from owner to owner, so all pass on about as much."""
+    return group[owner % len(group)]
 
 
 def _position(run: Run, element: Iterable[int]) -> int:

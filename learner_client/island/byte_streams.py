@@ -15,7 +15,7 @@ from torch import Tensor
 
 from learner_client.island import transfers
 from learner_client.island.blocks import Routing, Run, Vector
-from learner_client.island.calls import Call
+from learner_client.island.calls import Call, Calls
 from learner_client.model.boxes import whole_box
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.sharding import Holders, Sharding
@@ -37,7 +37,7 @@ class ByteStream:
     """One rank's view of the sequence. All ranks must make the same calls, within one job.
 
     Args:
-        rank: this rank.
+        calls: the island's background channel.
         tensors: the same on all ranks, in order.
         local: this rank's shards, by its names for them. They must be contiguous to be written.
 
@@ -48,10 +48,10 @@ class ByteStream:
     """
 
     def __init__(
-        self, rank: int, tensors: Sequence[SpreadTensor], local: Mapping[str, Tensor]
+        self, calls: Calls, tensors: Sequence[SpreadTensor], local: Mapping[str, Tensor]
     ) -> None:
-        self._rank, self.tensors, self.local = rank, tensors, local
-        self._vector = Vector(_runs_of(tensors))
+        self._rank, self.tensors, self.local = calls.rank, tensors, local
+        self._vector = Vector(_runs_of(tensors), calls.machines)
         self.starts = self._vector.starts
 
     def read(self, call: Call, windows: Windows) -> Tensor:

@@ -20,15 +20,14 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from torch import Tensor
-
+from decoupled_diloco import machine
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
 from learner_client.island.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.handle_table import HandleTable
-from learner_client.island.messages import Message, Messenger
+from learner_client.island.messages import Addressed, Message, Messenger
 from learner_client.island.ranks import Ranks
 from learner_client.island.replies import Replies
 from learner_client.island.star import ROOT_RANK
@@ -49,11 +48,11 @@ class Call(NamedTuple):
 
     Attributes:
         data: the bytes that rank 0 has sent to this rank.
-        exchange: sends and fills tensors, by the other rank; see `Messenger.exchange`.
+        exchange: sends and fills tensors; see `Messenger.exchange`.
     """
 
     data: Sequence[Payload]
-    exchange: Callable[[Mapping[int, Tensor], Mapping[int, Tensor]], None]
+    exchange: Callable[[Addressed, Addressed], None]
 
 
 Job = Callable[..., Message | None]
@@ -67,6 +66,7 @@ class Calls:
     """The background channel of an island. Creating it is a collective.
 
     Attributes:
+        machines: a number for the machine of each rank.
         jobs: this rank's function for each job, by name.
         transfers: this rank's coroutine function for each transfer, by name.
         held: the values that the calls work on.
@@ -76,6 +76,7 @@ class Calls:
 
     def __init__(self, ranks: Ranks) -> None:
         self.rank, self.world_size = ranks.rank, ranks.world_size
+        _, self.machines = ranks.share_distinct(machine.identity())
         self.jobs: dict[str, Job] = {}
         self.transfers: dict[str, Transfer] = {}
         self.held = HandleTable()

@@ -41,6 +41,8 @@ class _Plan(NamedTuple):
     """Whether the model holds the fragment's published copy without rounding."""
     reads: Regions
     writes: Regions
+    is_held_once: bool
+    """Whether no element has a replica, so that every rank writes just the blocks that it reads."""
 
 
 class _Arriving(NamedTuple):
@@ -101,7 +103,7 @@ class FragmentExchange:
     @torch.no_grad()
     def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
         """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
-        routing, travelling, _, regions, _ = self._plans[fragment]
+        routing, travelling, _, regions, *_ = self._plans[fragment]
         weights = self._own.weights
         with self._calls.in_order():
             self._calls.held.drop(released)
@@ -176,9 +178,24 @@ class FragmentExchange:
     def _spread_pushed(self, call: Call, fragment: int, copy: int, number: int) -> None:
         """Adds a pushed copy to a result of `spread`. Of several replicas, only one has made it."""
         staged = self._shares[number]
-        vector = self.gather(call, fragment, copy)
-        pushed = self._spread(call, fragment, vector, is_on_host=isinstance(staged, _OnHost))
+        is_on_host = isinstance(staged, _OnHost)
+        if self._plans[fragment].is_held_once:
+            pushed = self._own_copy(fragment, copy, is_on_host=is_on_host)
+        else:
+            vector = self.gather(call, fragment, copy)
+            pushed = self._spread(call, fragment, vector, is_on_host=is_on_host)
         self._shares[number] = staged._replace(pushed=pushed)
+
+    def _own_copy(self, fragment: int, number: int, *, is_on_host: bool) -> Staged | _OnHost:
+        """Returns this rank's blocks of a pushed copy, which has arrived, as `_spread` would."""
+        copy = self._shares[number]
+        if isinstance(copy, _Arriving):
+            return self._own.transfers.pin(copy.flat)
+        if is_on_host:
+            return _OnHost(*copy)
+        # The model has moved to a device since the copy was made.
+        flat = transfers.with_own_blocks(self._rank, self._plans[fragment].routing, *copy)
+        return self._own.transfers.pin(flat)
 
     def _spread(
         self, call: Call, fragment: int, vector: Tensor, *, is_on_host: bool
@@ -202,7 +219,7 @@ class FragmentExchange:
         codes = {
             k: _codes([_DTYPES[0]] * len(x)) for k, x in routing.sources.items() if k not in own
         }
-        call.exchange(sends, codes)
+        call.exchange(sends.items(), codes.items())
         view = host_vector(routing.size)
         for source, each in (codes | own).items():
             for block, code in zip(routing.sources[source], each.tolist(), strict=True):
@@ -216,7 +233,7 @@ class FragmentExchange:
             for name, placement in self._model.placements.items()
             if placement.sharding.has_receivers
         ]
-        vector = Vector(runs)
+        vector = Vector(runs, self._calls.machines)
         rank = self._rank
         weights = self._own.weights
         starts = range(0, size := vector.starts[-1], _WINDOW)
@@ -235,13 +252,16 @@ class FragmentExchange:
             for tensor, dim, start, stop, shape in rows
         ]
         self.pieces[fragment] = pieces
-        vector = Vector([Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces])
+        runs = [Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces]
+        vector = Vector(runs, self._calls.machines)
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
         self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
         is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
         regions = self._regions_of(routing.reads), self._regions_of(routing.writes)
-        self._plans[fragment] = _Plan(routing, routing.without(self._rank), is_exact, *regions)
+        is_held_once = all(x.placement.sharding.is_held_once for x in runs)
+        travelling = routing.without(self._rank)
+        self._plans[fragment] = _Plan(routing, travelling, is_exact, *regions, is_held_once)
 
     def _regions_of(self, blocks: Blocks) -> Regions:
         return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)

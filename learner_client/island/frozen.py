@@ -82,7 +82,7 @@ class IslandFrozen:
         rank = self._calls.rank
         if self._stream is None:
             local = {name: local_tensor(x) for name, x in self._own.items()}
-            self._stream = ByteStream(rank, self._spread, local)
+            self._stream = ByteStream(self._calls, self._spread, local)
         tensors = self._spread[first : first + self._calls.world_size]
         starts = self._stream.starts[first : first + len(tensors) + 1]
         windows: Windows = [(i, starts[i], starts[i + 1]) for i in range(len(tensors))]

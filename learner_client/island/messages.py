@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +18,9 @@ from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 
 _NEVER_SENT: Final = (1 << 31) - 1
+
+Addressed = Iterable[tuple[int, Tensor]]
+"""Tensors, each after the rank at the other end. Both ends list theirs in the same order."""
 
 
 class Message(NamedTuple):
@@ -57,13 +60,11 @@ class Messenger:
         """Blocks until the bytes of a `send` are there."""
         return [bytes_of(self._fill(host_vector(x, torch.uint8), rank, tag)) for x in sizes]
 
-    def exchange(
-        self, tag: int, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor]
-    ) -> None:
-        """Sends and fills contiguous CPU tensors, by the other rank, all at the same time."""
+    def exchange(self, tag: int, sends: Addressed, receives: Addressed) -> None:
+        """Sends and fills contiguous CPU tensors, all at the same time."""
         # Sends come first, because gloo's own thread spins if data arrives while a send writes.
-        works = [self._group.send([x], rank, tag) for rank, x in sends.items()]
-        works += [self._group.recv([x], rank, tag) for rank, x in receives.items()]
+        works = [self._group.send([x], rank, tag) for rank, x in sends]
+        works += [self._group.recv([x], rank, tag) for rank, x in receives]
         for work in works:
             work.wait()
 

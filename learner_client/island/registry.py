@@ -382,7 +382,7 @@ class IslandRegistry(Registry):
             SpreadTensor(key, shape, getattr(torch, dtype), holders)
             for key, (shape, dtype, holders) in wholes.items()
         ]
-        self._calls.held.shares[number] = ByteStream(self._rank, tensors, own)
+        self._calls.held.shares[number] = ByteStream(self._calls, tensors, own)
 
     def _on_each(self, work: Callable[[], T]) -> T:
         """Like ``Ranks.on_each``, but no failure of ``work`` passes for the loss of a rank."""

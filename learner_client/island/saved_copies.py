@@ -75,7 +75,7 @@ class IslandCopies(SavedCopies):
         sends = self._cut_by_owner(fragment)
         kept = {rank: sends.pop(rank)} if rank in sends else {}
         receives = {k: host_vector(sum(map(len, x))) for k, x in targets.items() if k != rank}
-        call.exchange(sends, receives)
+        call.exchange(sends.items(), receives.items())
         for holder, flat in (receives | kept).items():
             pieces = torch.split_with_sizes(flat, list(map(len, targets[holder])))
             for target, piece in zip(targets[holder], pieces, strict=True):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from learner_client.island.blocks import Block, Blocks, Routing, all_of, dense_strides
+from learner_client.island.blocks import Block, Blocks, Parcel, Routing, all_of, dense_strides
 from learner_client.island.calls import Call
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import copy_all
@@ -22,7 +22,7 @@ Local = Callable[[str], Tensor]
 
 def size_of(blocks: Blocks) -> int:
     """Returns the number of elements of a flat vector."""
-    return sum(block.num_elements for block in all_of(blocks))
+    return _count(all_of(blocks))
 
 
 def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Tensor]]:
@@ -57,14 +57,14 @@ def gather(
     sends, sources = _by_rank(flat, routing.reads), routing.sources
     own = sends.pop(rank, None)
     if own is not None and sources.keys() == {rank} and _is_in_order(sources[rank]):
-        call.exchange(sends, {})
+        call.exchange(sends.items(), ())
         return own
     if vector is None:
         vector = host_vector(routing.size, flat.dtype)
     direct = {k: _span(vector, x) for k, x in sources.items() if k != rank and _is_in_order(x)}
     others = {k: x for k, x in sources.items() if k != rank and k not in direct}
     packed = _by_rank(host_vector(size_of(others), flat.dtype), others)
-    call.exchange(sends, direct | packed)
+    call.exchange(sends.items(), (direct | packed).items())
     for source, part in (packed if own is None else packed | {rank: own}).items():
         blocks = sources[source]
         copy_all(zip((x.within(vector) for x in blocks), _cut(part, blocks), strict=True))
@@ -73,28 +73,66 @@ def gather(
 
 def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
     """Sends this rank's range to its holders, and returns the flat vector of ``routing.writes``."""
-
-    def packed(blocks: Sequence[Block], out: Tensor | None = None) -> Tensor:
-        if out is None and _is_in_order(blocks):
-            return _span(vector, blocks)
-        out = host_vector(size_of({rank: blocks}), vector.dtype) if out is None else out
-        copy_all(zip(_cut(out, blocks), (x.within(vector) for x in blocks), strict=True))
-        return out
-
-    sends = {k: packed(x) for k, x in routing.targets.items() if k != rank}
-    if routing.writes.keys() == {rank}:
-        call.exchange(sends, {})
-        return packed(routing.targets[rank])
+    sends = _packed([x for x in routing.outbound if x.receiver != rank], vector)
+    own = routing.writes.get(rank, ())
+    if routing.writes.keys() == {rank} and _is_in_order(own):
+        call.exchange(sends, ())
+        return _span(vector, own)
     flat = host_vector(size_of(routing.writes), vector.dtype)
-    receives = _by_rank(flat, routing.writes)
-    if rank in receives:
-        packed(routing.targets[rank], receives.pop(rank))
-    call.exchange(sends, receives)
+    parts = flat.split_with_sizes([_count(x.blocks) for x in routing.inbound])
+    from_owners, from_group = [], []
+    to_group: list[tuple[int, Tensor]] = []
+    for parcel, part in zip(routing.inbound, parts, strict=True):
+        if parcel.owner == rank:
+            _pack_range(own, vector, part)
+        elif parcel.receiver == rank:
+            from_owners.append((parcel.owner, part))
+            to_group += [(other, part) for other in parcel.group if other != rank]
+        else:
+            from_group.append((parcel.receiver, part))
+    call.exchange(sends, from_owners)
+    call.exchange(to_group, from_group)
     return flat
 
 
+def with_own_blocks(rank: int, routing: Routing, travelling: Tensor, vector: Tensor) -> Tensor:
+    """Returns the flat vector of ``routing.writes``, from that of the other owners and a range."""
+    flat = host_vector(size_of(routing.writes), travelling.dtype)
+    others = _by_rank(travelling, routing.without(rank).writes)
+    for owner, part in _by_rank(flat, routing.writes).items():
+        if owner == rank:
+            _pack_range(routing.writes[rank], vector, part)
+        else:
+            part.copy_(others[owner])
+    return flat
+
+
+def _packed(parcels: Sequence[Parcel], vector: Tensor) -> list[tuple[int, Tensor]]:
+    """Returns the receiver and the values of each parcel of a range. Replicas share one copy."""
+    copies: dict[object, Tensor] = {}
+
+    def values_of(blocks: Sequence[Block]) -> Tensor:
+        if _is_in_order(blocks):
+            return _span(vector, blocks)
+        places = tuple((x.offset, x.shape) for x in blocks)
+        if places not in copies:
+            copies[places] = host_vector(_count(blocks), vector.dtype)
+            _pack_range(blocks, vector, copies[places])
+        return copies[places]
+
+    return [(x.receiver, values_of(x.blocks)) for x in parcels]
+
+
+def _pack_range(blocks: Sequence[Block], vector: Tensor, out: Tensor) -> None:
+    copy_all(zip(_cut(out, blocks), (x.within(vector) for x in blocks), strict=True))
+
+
+def _count(blocks: Sequence[Block]) -> int:
+    return sum(x.num_elements for x in blocks)
+
+
 def _by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
-    sizes = [sum(x.num_elements for x in each) for each in blocks.values()]
+    sizes = [_count(each) for each in blocks.values()]
     return dict(zip(blocks, torch.split_with_sizes(flat, sizes), strict=True))
 
 
@@ -118,4 +156,4 @@ def _is_in_order(blocks: Sequence[Block]) -> bool:
 
 
 def _span(vector: Tensor, blocks: Sequence[Block]) -> Tensor:
-    return vector.narrow(0, blocks[0].offset, sum(x.num_elements for x in blocks))
+    return vector.narrow(0, blocks[0].offset, _count(blocks))

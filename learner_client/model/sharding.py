@@ -64,19 +64,27 @@ class Sharding:
         return not all(x.is_source for x in self.shards)
 
     @functools.cached_property
+    def is_held_once(self) -> bool:
+        """Whether every element has only one holder."""
+        return not self.has_receivers and all(len(x) == 1 for x in self.by_box.values())
+
+    @functools.cached_property
     def sources(self) -> dict[Box, list[Shard]]:
         """Like `by_box`, with only the sources."""
         if not self.has_receivers:
             return self.by_box
         return Sharding(x for x in self.shards if x.is_source).by_box
 
-    def source_for(self, box: Box, reader: int) -> Shard | None:
-        """Returns the reading rank's own source of a box. Otherwise the readers take turns."""
+    def source_for(self, box: Box, reader: int, num_ranks: int) -> Shard | None:
+        """Returns the reading rank's own source of a box.
+
+        Otherwise consecutive readers share a source. Under HSDP, that is in their own replica.
+        """
         for shard in self.by_rank.get(reader, ()):
             if shard.is_source and shard.box == box:
                 return shard
         sources = self.sources.get(box)
-        return sources[reader % len(sources)] if sources else None
+        return sources[reader * len(sources) // num_ranks] if sources else None
 
     def meeting(self, box: Box) -> list[Box]:
         """Returns the boxes that share elements with one, in sorted order."""

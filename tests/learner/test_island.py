@@ -98,9 +98,10 @@ def test_an_island_seeds_pushes_and_is_updated_like_the_plain_model(job, kind, e
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["ddp", "fsdp", "hsdp", "columns"])
-@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
-def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind, enter):
+@pytest.mark.parametrize("device", ["cpu", "gpu", "moved after the push"])
+def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind, device):
     """The fifth update finds no room to be staged, so the step itself has to spread it."""
+    enter = cases.enter_with_flat_vectors if device == "gpu" else cases.enter
     settings = {"strategy": "sub-tensor", "num_fragments": 5, "overlap": 4, "codec_up": "fp32"}
     with joined(job, kind, enter, recipe="fast", **settings) as server:
         service, fragments = server.service, server.service.layout.fragments
@@ -122,6 +123,8 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
         job.run(cases.step)
         pushed, before = local(), job.run(cases.num_updates)[0]
         pull_all(5)
+        if device == "moved after the push":
+            job.run(cases.use_flat_vectors)
         job.run(cases.spoil)
         for p, vector in enumerate(pushed):
             server.do(lambda p=p, x=vector: service.publish(p, 5 + p, torch.randn_like(x) / 4))

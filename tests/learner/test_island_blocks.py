@@ -24,12 +24,14 @@ from learner_client.island.parts import parts_of, relieve_root
 from learner_client.model.sharding import Holder, Holders, Shard, Sharding
 
 RANKS = range(4)
+ONE_MACHINE = [0] * len(RANKS)
 
 
 def placement_of(held):
     held = list(held)
-    shards = (Shard(box, holder.rank, i) for i, (holder, box) in enumerate(held))
-    return Holders(Sharding(shards), (holder.name for holder, _ in held))
+    names = sorted({holder.name for holder, _ in held})
+    shards = (Shard(box, holder.rank, names.index(holder.name)) for holder, box in held)
+    return Holders(Sharding(shards), names)
 
 
 def cuts(draw, size, count):
@@ -54,24 +56,24 @@ def tensors(draw):
     return shape, tuple(piece), draw(st.permutations(grid + others))
 
 
-def on_ranks(work):
-    """Runs ``work(call, rank)`` on all ranks, and returns the results and the elements sent."""
-    mail, sent = {x: queue.SimpleQueue() for x in itertools.permutations(RANKS, 2)}, []
+def on_ranks(work, ranks=RANKS):
+    """Runs ``work(call, rank)`` on all ranks, and returns the results and the messages."""
+    mail, sent = {x: queue.SimpleQueue() for x in itertools.permutations(ranks, 2)}, []
 
     def run(rank):
         def exchange(sends, receives):
-            for other, tensor in sends.items():
-                sent.append(tensor.numel())
+            for other, tensor in sends:
+                sent.append((rank, other, tensor.numel()))
                 mail[rank, other].put(tensor.clone())
-            for other, tensor in receives.items():
+            for other, tensor in receives:
                 tensor.copy_(mail[other, rank].get(timeout=20).view(tensor.shape))
 
         return work(Call((), exchange), rank)
 
-    with ThreadPoolExecutor(len(RANKS)) as pool:
-        results = list(pool.map(run, RANKS))
+    with ThreadPoolExecutor(len(ranks)) as pool:
+        results = list(pool.map(run, ranks))
     assert all(x.empty() for x in mail.values())
-    return results, sum(sent)
+    return results, sent
 
 
 def cut(tensor, box):
@@ -83,8 +85,12 @@ def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
     runs, pieces, local = [], [], defaultdict(dict)
     for number, (shape, piece, boxes) in enumerate(drawn):
         whole = 1000 * number + 1 + torch.arange(prod(shape), dtype=torch.float32).view(shape)
+        names = st.sampled_from(["a", "a", "b", "ab"])  # Tied weights have several.
         held = [
-            (Holder(rank, f"{number}@{rank}"), x) for rank, x in enumerate(boxes) if x is not None
+            (Holder(rank, f"{number}{name}"), box)
+            for rank, box in enumerate(boxes)
+            if box is not None
+            for name in data.draw(names)
         ]
         runs.append(Run(piece, placement_of(held)))
         pieces.append(cut(whole, piece).flatten())
@@ -95,9 +101,11 @@ def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
     expected = torch.cat(pieces)
     owners = data.draw(st.permutations(RANKS))
     ranges = dict(zip(owners, cuts(data.draw, len(expected), len(RANKS)), strict=True))
+    machines = data.draw(st.tuples(*(st.integers(0, 2) for _ in RANKS)))
 
     def there_and_back(call, rank):
-        routing, own = Vector(runs).routing(rank, ranges), lambda name: local[rank][name][0]
+        routing = Vector(runs, machines).routing(rank, ranges)
+        own = {name: tensor for name, (tensor, _) in local[rank].items()}.get
         flat = transfers.pack(routing.reads, own, torch.empty(transfers.size_of(routing.reads)))
         vector = transfers.gather(call, rank, routing, flat)
         transfers.unpack(routing.writes, own, transfers.spread(call, rank, routing, -vector))
@@ -110,16 +118,54 @@ def test_ranges_get_their_elements_and_every_holder_gets_them_back(drawn, data):
 
 def test_replicas_send_nothing_for_a_push():
     box, weights = ((0, 5), (0, 7)), torch.randn(5, 7)
-    vector = Vector([Run(box, placement_of((Holder(rank, "w"), box) for rank in RANKS))])
+    vector = Vector(
+        [Run(box, placement_of((Holder(rank, "w"), box) for rank in RANKS))], ONE_MACHINE
+    )
 
     def push(call, rank):
         routing = vector.routing(rank, {x: (9 * x, min(9 * x + 9, 35)) for x in RANKS})
         flat = transfers.pack(routing.reads, lambda _: weights, torch.empty(routing.size))
         return transfers.gather(call, rank, routing, flat)
 
-    ranges, num_sent = on_ranks(push)
+    ranges, sent = on_ranks(push)
     assert torch.equal(torch.cat(ranges), weights.flatten())
-    assert num_sent == 0
+    assert not sent
+
+
+@pytest.mark.parametrize("replicas_per_machine", [1, 2, 4])
+@pytest.mark.parametrize("splits", [[1], [2], [2, 1, 2, 1]], ids=["ddp", "hsdp", "experts"])
+def test_an_element_enters_a_machine_once_however_many_replicas_it_has(
+    splits, replicas_per_machine
+):
+    per_machine = replicas_per_machine * max(splits)
+    ranks = range(3 * per_machine)
+    machines = [rank // per_machine for rank in ranks]
+    whole = torch.randn(len(splits), 48, 2)
+    size = whole.numel() // len(ranks)
+
+    def box_of(rank, split):
+        return (0, 48), ((0, 2) if split == 1 else (rank % 2, rank % 2 + 1))
+
+    runs = [
+        Run(box_of(0, 1), placement_of((Holder(x, str(i)), box_of(x, split)) for x in ranks))
+        for i, split in enumerate(splits)
+    ]
+
+    def there_and_back(call, rank):
+        routing = Vector(runs, machines).routing(
+            rank, {x: (size * x, size * (x + 1)) for x in ranks}
+        )
+        before = {str(i): cut(whole[i], box_of(rank, x)) for i, x in enumerate(splits)}
+        after = {name: torch.zeros_like(x) for name, x in before.items()}
+        flat = torch.empty(transfers.size_of(routing.reads))
+        own = transfers.gather(call, rank, routing, transfers.pack(routing.reads, before.get, flat))
+        transfers.unpack(routing.writes, after.get, transfers.spread(call, rank, routing, -own))
+        assert all(torch.equal(after[name], -x) for name, x in before.items())
+
+    _, sent = on_ranks(there_and_back, ranks)
+    for machine in range(3):
+        entered = sum(n for source, to, n in sent if machines[source] != machine == machines[to])
+        assert entered == 2 * whole.numel() // 3
 
 
 def sharded_by_rows(num_slabs, ranks=RANKS):
@@ -139,7 +185,7 @@ def sharded_by_rows(num_slabs, ranks=RANKS):
     ids=["one tensor", "two tensors", "two stages"],
 )
 def test_ranges_go_to_the_ranks_that_hold_most_of_them(fragment, runs, share):
-    vector = Vector(runs)
+    vector = Vector(runs, ONE_MACHINE)
     cuts = cut_fragment(fragment, vector.starts[-1], len(RANKS))
     ranges = {x.shard: x[1:] for x in vector.with_nearest_owners(cuts)}
     assert list(ranges.values()) == [x[1:] for x in cuts]
@@ -149,7 +195,7 @@ def test_ranges_go_to_the_ranks_that_hold_most_of_them(fragment, runs, share):
 
 def test_ranks_take_turns_at_ranges_of_unequal_length():
     cuts = cut_fragment(1, 5 * SLAB, len(RANKS))
-    assert Vector([sharded_by_rows(5)]).with_nearest_owners(cuts) == cuts
+    assert Vector([sharded_by_rows(5)], ONE_MACHINE).with_nearest_owners(cuts) == cuts
 
 
 @pytest.mark.parametrize(

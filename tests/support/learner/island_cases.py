@@ -103,9 +103,13 @@ def enter(kind: str, options: dict) -> list:
     return now.island.rank_shard
 
 
-def enter_with_flat_vectors(kind: str, options: dict) -> None:
-    """Enters, and routes all blocks through flat vectors as for a GPU, until `leave`."""
+def use_flat_vectors() -> None:
+    """Routes all blocks through flat vectors as for a GPU, until `leave`."""
     patches.enter_context(mock.patch.object(Transfers, "has_devices", True))
+
+
+def enter_with_flat_vectors(kind: str, options: dict) -> None:
+    use_flat_vectors()
     enter(kind, options)
 
 

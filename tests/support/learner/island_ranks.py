@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from decoupled_diloco import machine
 from learner_client.island.ranks import Ranks
 from tests.support.forking.programs import hash_seed_of
 
@@ -82,6 +83,8 @@ def serve(module, store: str, rank: int, number: int) -> None:
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=WORLD_SIZE)
     warnings.simplefilter("error")
     Ranks.new_group, module.forget_groups = _new_group, forget_groups
+    # Rank 3 has a machine to itself, so blocks travel both directly and through other replicas.
+    machine.identity = lambda *_: str(rank // 3)
     line = socket.socket(fileno=number).makefile("rw")
     try:
         while request := line.readline():
