@@ -9,11 +9,11 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
+import torch
 from click.testing import CliRunner
 from safetensors.torch import load_file
 
 from diloco_fleet.cli import diloco
-from learner_client.integrations.dcp import load_checkpoint
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility import stored
 from tests.compatibility.versions import (
@@ -89,7 +89,10 @@ def test_learner_checkpoint_has_the_same_state(release, readings, name):
     )
 
 
+@pytest.mark.skipif(torch.__version__ < "2.9", reason="the extra dcp needs torch 2.9")
 def test_distributed_checkpoint_restores_model_optimizer_and_learner(release, readings):
+    from learner_client.integrations.dcp import load_checkpoint
+
     model, optimizer, learner = stored.small_loop()
     load_checkpoint(recorded(release) / "dcp", model, optimizer, learner=learner)
     with learner:
