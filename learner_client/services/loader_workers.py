@@ -73,7 +73,7 @@ class SignalCount:
     def _update_copy(self) -> None:
         # Another thread may count meanwhile, and a signal handler cannot take a lock.
         while (copy := self._for_spawned) is not None and bytes(copy) != self._memory[:]:
-            copy[:] = self._memory[:]
+            copy[:] = list(self._memory[:])
 
     def hand_to_child(self) -> None:
         """Shields this new fork if it turns out to be a worker. It then counts for itself."""

@@ -66,6 +66,7 @@ def train_as_rank(address: str, folder: Path) -> tuple[list[int], dict[str, int]
     return gpus_with_a_context(), current
 
 
+@pytest.mark.release
 def test_each_rank_has_one_context_and_its_threads_select_it(on_two_gpus, tmp_path):
     hub = on_two_gpus.serve(num_learners=1, sync_interval=4, num_fragments=4)
     found = on_two_gpus.run(train_as_rank, hub.address, tmp_path / "saved", ranks=2)
