@@ -128,7 +128,7 @@ def test_two_sites_train_over_tls_and_the_model_is_exported(clone):
 def test_the_tasks_of_the_runbook_work_on_the_fleet_of_the_guide(clone):
     guide, runbook, upgrading = on_free_ports(GUIDE, page("operations"), page("upgrading"))
     issue, _, serve = block_with("diloco-synchronizer serve", guide).partition("\n")
-    serve = serve.replace("200k", "20M")
+    serve = serve.replace("200k", "20M").replace("--keep-snapshots 10", "--keep-snapshots 1000")
     as_hub = serve.partition("diloco-synchronizer")[0]
     show = block_with("diloco status", runbook)
     as_operator = show.partition("diloco status")[0]
