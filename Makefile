@@ -192,6 +192,7 @@ BOUNDS_TESTS := \
 		train/test_tokenizer.py transport/test_dead_connections.py transport/test_tls.py) \
 	$(addprefix tests/fleet/,chaos/test_docker.py chaos/test_kubernetes.py commands/test_certs.py \
 		commands/test_vision.py report/test_plots.py report/test_view.py) \
+	tests/fleet/commands/test_cli.py::test_run_help_all_shows_every_flag_once \
 	tests/integration/test_fleet_single.py
 BOUNDS_EXTRAS := $(addprefix tests/extras/test_extras_,callbacks.py export.py low_bit.py schedules.py state.py \
 	examples.py::test_an_example_needs_no_arguments examples.py::test_both_trackers_get_the_curves)

@@ -39,9 +39,15 @@ class GroupedCommand(click.Command):
         super().__init__(*args, **options)
         self._main_options, self._is_brief = main_options, is_brief
         if is_brief:
-            click.help_option("--help-all", callback=_show_all, help="Show all options and exit.")(
-                self
-            )
+            # In click 8.1, help_option would replace the callback.
+            click.option(
+                "--help-all",
+                is_flag=True,
+                is_eager=True,
+                expose_value=False,
+                callback=_show_all,
+                help="Show all options and exit.",
+            )(self)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Writes the sections; raises ``KeyError`` if a main option is unknown."""
