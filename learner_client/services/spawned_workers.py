@@ -15,7 +15,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing import forkserver
-from multiprocessing.context import ForkServerProcess, Process, SpawnProcess
+from multiprocessing.context import ForkServerProcess, SpawnProcess
 from multiprocessing.process import BaseProcess
 from typing import Any, Final
 
@@ -25,6 +25,8 @@ Prepare = Callable[[], None]
 
 _LOOPS: Final = ("torch.utils.data._utils.worker", "torchdata.stateful_dataloader.worker")
 """The modules of the functions that workers run."""
+_LAUNCH: Final = "_Popen"
+"""Every start passes through this method, whether its context is chosen or the default."""
 
 _starting = threading.local()
 
@@ -33,38 +35,31 @@ _starting = threading.local()
 def watch_starts(preparation: Callable[[], Prepare | None]) -> None:
     """Calls ``preparation`` before each later worker starts.
 
-    Its result is pickled, and runs in the worker before SIGTERM can. None leaves the worker alone.
+    Its result travels with the data set that the loader sends its worker, and runs there before
+    SIGTERM can. None leaves the worker alone.
     """
     connect = forkserver.connect_to_new_process
 
-    def wrap_start(kind: Any) -> None:  # noqa: ANN401
-        plain_start = kind.start
-
-        @functools.wraps(plain_start)
-        def start(process: Any) -> None:  # noqa: ANN401
-            if _is_spawned_worker(process) and (prepare := preparation()):
-                process._target = functools.partial(_run, prepare, process._target)
-                with _starting_worker():
-                    plain_start(process)
-            else:
-                plain_start(process)
-
-        kind.start = start
+    def launch(plain: Callable[[BaseProcess], object], process: Any) -> object:  # noqa: ANN401
+        module = getattr(getattr(process, "_target", None), "__module__", None)
+        if module not in _LOOPS or (prepare := preparation()) is None:
+            return plain(process)
+        process._target = functools.partial(_run, prepare, process._target)
+        with _starting_worker():
+            return plain(process)
 
     def connect_to_new_process(fds: Sequence[int]) -> tuple[int, int]:
         if getattr(_starting, "is_worker", False):
             return _server_of(os.getpid()).connect_to_new_process(fds)
         return connect(fds)
 
-    for kind in (Process, SpawnProcess, ForkServerProcess):
-        wrap_start(kind)
+    for kind in (SpawnProcess, ForkServerProcess):
+        if plain := private_name(
+            f"{kind.__module__}:{kind.__name__}.{_LAUNCH}",
+            without="a SIGTERM that also reaches spawned workers may cost the last checkpoint",
+        ):
+            setattr(kind, _LAUNCH, staticmethod(functools.partial(launch, plain)))
     forkserver.connect_to_new_process = connect_to_new_process
-
-
-def _is_spawned_worker(process: BaseProcess) -> bool:
-    if getattr(getattr(process, "_target", None), "__module__", None) not in _LOOPS:
-        return False
-    return not isinstance(process, Process) or multiprocessing.get_start_method() != "fork"
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ import importlib
 import inspect
 
 import pytest
+import torch
 from click.testing import CliRunner
 
 from diloco_fleet.cli import diloco
@@ -44,6 +45,8 @@ def check_call(value: object, recorded: str) -> None:
 def test_public_names_exist_and_take_the_same_arguments(release, path):
     if path in LIBRARIES:
         pytest.importorskip(LIBRARIES[path], reason="make test-integrations checks this module")
+    if path == "learner_client.integrations.dcp" and torch.__version__ < "2.9":
+        pytest.skip("the extra dcp needs torch 2.9")
     module = importlib.import_module(path)
     broken = {}
     for name, parameters in SURFACES[release]["python"][path].items():

@@ -182,6 +182,11 @@ def test_lazy_parameters_and_ties_by_memory_are_refused():
         alone(model)
 
 
+def replicated(model):
+    options = {"init_sync": False} if torch.__version__ >= "2.7" else {}
+    return nn.parallel.DistributedDataParallel(model, **options)
+
+
 def test_a_model_over_several_ranks_is_sent_to_the_islands():
     from torch.distributed.tensor import DeviceMesh, distribute_module
     from torch.testing._internal.distributed.fake_pg import FakeStore
@@ -189,7 +194,7 @@ def test_a_model_over_several_ranks_is_sent_to_the_islands():
     distributed.init_process_group("fake", rank=0, world_size=2, store=FakeStore())
     try:
         with pytest.raises(UsageError, match=r"DistributedDataParallel.*island"):
-            alone(nn.parallel.DistributedDataParallel(make_model(), init_sync=False))
+            alone(replicated(make_model()))
         with pytest.raises(UsageError, match=r"DTensor.*island"):
             alone(distribute_module(make_model(), DeviceMesh("cpu", [0, 1])))
     finally:
@@ -202,7 +207,7 @@ def test_a_ddp_job_of_one_rank_has_the_layout_of_the_plain_model():
     plain = make_model(1)
     distributed.init_process_group("fake", rank=0, world_size=1, store=FakeStore())
     try:
-        wrapped = nn.parallel.DistributedDataParallel(make_model(), init_sync=False)
+        wrapped = replicated(make_model())
         with alone(wrapped) as learner:
             saved = learner.state_dict()
     finally:
