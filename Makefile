@@ -215,8 +215,8 @@ VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training
 	-k 'one_learner_is_a_fleet or (every_copy and fsdp2 and not tp) or forkserver'
 
 .PHONY: test-lowest-torch test-newest-python
-# There, SequentialLR warns about a call of its own.
-test-lowest-torch: PYTEST += -W 'ignore:The epoch parameter'
+# There, SequentialLR warns about a call of its own, and DTensor about any mesh of CPUs.
+test-lowest-torch: PYTEST += -W 'ignore:The epoch parameter' -W 'ignore:DTensor random operators'
 test-lowest-torch test-newest-python: test-%:
 	@command -v micromamba >/dev/null || { echo 'error: $@ needs micromamba on the PATH' >&2; exit 69; }
 	@rm -rf .make/$*
