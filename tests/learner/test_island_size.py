@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import cProfile
+import inspect
 import json
 from collections import Counter
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.distributed.device_mesh import DeviceMesh
 
 from benchmarks.island.simulated import PHASES, SimulatedIsland, llama_70b
 from learner_client.core.rank_table import RankTable
@@ -28,6 +30,10 @@ def counts(num_layers, mesh):
     return found
 
 
+@pytest.mark.skipif(
+    "_rank" not in inspect.signature(DeviceMesh.__init__).parameters,
+    reason="this torch cannot build the mesh of a simulated rank",
+)
 @pytest.mark.parametrize("many", [(1, 16), *for_release((4, 8))], ids=["sharded", "hybrid"])
 def test_further_layers_cost_a_rank_the_same_among_more_ranks(many, monkeypatch):
     # The search for owners has a fixed bound, which these small islands do not reach.
