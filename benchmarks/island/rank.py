@@ -47,10 +47,10 @@ class Job(NamedTuple):
     move: Callable[[int], object]
 
 
-def matrices(millions: float) -> nn.Module:
+def matrices(millions: float, count: int = TENSORS) -> nn.Module:
     """Returns a model of equal matrices."""
-    rows = max(dist.get_world_size(), round(millions * 1e6 / TENSORS / _WIDTH))
-    return nn.Sequential(*(nn.Linear(_WIDTH, rows, bias=False) for _ in range(TENSORS)))
+    rows = max(dist.get_world_size(), round(millions * 1e6 / count / _WIDTH))
+    return nn.Sequential(*(nn.Linear(_WIDTH, rows, bias=False) for _ in range(count)))
 
 
 def make_job(millions: float) -> Job:

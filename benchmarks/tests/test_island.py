@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.output import FOLDERS
+from benchmarks.island import hosts
 from benchmarks.speed.island import (
     LABELS,
     OURS,
@@ -21,7 +22,9 @@ from benchmarks.speed.island import (
     table,
     zero_table,
 )
-from diloco_fleet.planning.ranks import ALONE, EXCHANGE
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.planning.model import FleetModel
+from diloco_fleet.planning.ranks import ALONE, EXCHANGE, Hosts, size_rank
 
 
 @pytest.mark.parametrize(
@@ -50,6 +53,31 @@ def test_the_planner_has_the_published_costs():
     for key, alone, exchange in zip(("memory", "cpu"), ALONE, EXCHANGE, strict=True):
         one, many = (statistics.median(busiest(seen[str(x)], key)) for x in (1, RANKS))
         assert (alone, (alone + exchange) / RANKS) == pytest.approx((one, many), rel=0.05)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("per_replica", [4, 2, 1], ids=["fsdp", "hsdp", "ddp"])
+@pytest.mark.parametrize(("recipe", "interval"), [("fast", 12), ("classic", 24)])
+def test_the_plan_is_within_a_quarter_of_what_two_hosts_pay(
+    tmp_path, recipe, interval, per_replica
+):
+    settings = {"recipe": recipe, "sync_interval": interval, "num_fragments": interval}
+    settings |= {"codec_up": "int4", "codec_down": "int4", "outer_optimizer": "nesterov"}
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
+    model = FleetModel(params=150e6, speed_spread=0.0)
+    paid = hosts.measure(tmp_path, model.params / 1e6, per_replica, 2, *flags)
+    island = Hosts(ranks=hosts.NUM_RANKS, ranks_per_replica=per_replica, gpus_per_node=2)
+    rank = size_rank(model, RunSettings(num_learners=1, **settings), island)
+    per_sync = interval * model.step / 8 / model.params
+    planned = hosts.Paid(
+        memory=(rank.memory_bytes - rank.checkpoint_bytes) / model.params,
+        from_ranks=rank.island_bits_per_s * per_sync,
+        from_machines=rank.machine_bits_per_s * per_sync,
+        num_distinct=per_replica,
+    )
+    print(f"planned: {planned}\nmeasured: {paid}")
+    assert planned == pytest.approx(paid, rel=0.25)
+    assert paid.num_distinct == per_replica, "replicas must stay equal"
 
 
 @pytest.mark.release

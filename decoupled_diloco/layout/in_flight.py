@@ -20,24 +20,30 @@ MAX_STAGED: Final = 4
 """Updates that are pinned ahead of their step. A join receives all, and must not pin them all."""
 
 
-def most_on_device() -> int:
-    """Returns the most fp32 fragments that a learner keeps on its device, beside the model."""
-    return MAX_OUTWARD + MAX_INWARD
+def most_on_device(replicas: float = 1) -> float:
+    """Returns the most fp32 fragments that a learner keeps on its device, beside the model.
+
+    An island's ranks divide each copy among them, but each of its ``replicas`` takes every update.
+    """
+    return MAX_OUTWARD + replicas * MAX_INWARD
 
 
-def most_pinned(overlap: int, span: int = 1, *, keeps_steps: bool = False) -> int:
+def most_pinned(
+    overlap: int, span: int = 1, *, keeps_steps: bool = False, replicas: float = 1
+) -> float:
     """Returns the most fp32 fragments that a learner keeps in pinned memory.
 
     Args:
         overlap: tau.
         span: the rounds that one step serves; 1 unless the learner is slower than the fleet.
         keeps_steps: whether it keeps its delayed steps. An update then brings a pushed copy.
+        replicas: see `most_on_device`.
     """
     due = overlap + span
     uploading = max(due, MAX_STAGED)
     being_made = 1
     inward = (MAX_STAGED + uploading) * (2 if keeps_steps else 1)
-    return due + most_pushes(overlap) + inward + being_made
+    return due + most_pushes(overlap) + replicas * inward + being_made
 
 
 def most_retained(overlap: int, span: int = 1) -> int:

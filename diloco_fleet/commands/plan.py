@@ -68,10 +68,10 @@ M: learners. K: quorum. H: inner steps between merges. goodput: the share of the
 trains. uptime: the share of time in which any learner trains. particip.: the share of the learners
 in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: without shards."""
 _VALUES_NOTE: Final = """\
-Values for the Helm chart, computed by `diloco plan` for a model that is sharded over a learner's
-ranks and trained with AdamW in fp32. Give Helm a second file after this one, with your image,
-command, the run's length, checkpoints.location and snapshots.location, and with
-hub.addresses and router.address if there are datacenters. See docs/helm.md."""
+Values for the Helm chart, computed by `diloco plan` for a model that is trained with AdamW in fp32.
+Give Helm a second file after this one, with your image, command, the run's length,
+checkpoints.location and snapshots.location, and with hub.addresses and router.address if there
+are datacenters. See docs/helm.md."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
 _PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 _BYTES: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12}
@@ -134,14 +134,13 @@ class _Plan(NamedTuple):
     "--values", "values_file", type=click.Path(path_type=Path, dir_okay=False),
     help="write values for the Helm chart into this new file",
 )  # fmt: skip
-@click.option("--gpus-per-node", type=_POSITIVE, default=8, help="for --values [default: 8]")
 @click_options(Hub)
 @click_options(Hosts)
 @fleet_options(of_run=["outer_optimizer", "total_tokens"])
 def command(
     *, learners: Sequence[int], quorums: Sequence[int], intervals: Sequence[int],
     codecs: Sequence[str], sites: int | None, show_all: bool, as_json: bool, png: Path | None,
-    values_file: Path | None, gpus_per_node: int, config: Path | None, **flags: object,
+    values_file: Path | None, config: Path | None, **flags: object,
 ) -> None:  # fmt: skip
     """Compare ways to divide chips into learners, and size the shards and ranks.
 
@@ -188,7 +187,7 @@ def command(
     if png is not None:
         save_figure(_draw(model, options, best), png)
     if values_file is not None:
-        _write_values(values_file, plan, gpus_per_node, sites)
+        _write_values(values_file, plan, sites)
         click.echo(f"\nThe values for the Helm chart are in {values_file}.", err=as_json)
 
 
@@ -305,7 +304,7 @@ def _check_fits(best: Option | None, sizing: Sizing) -> None:
     raise UsageError(Reason.CONFIG_CONFLICT, f"no values were written, because {why}")
 
 
-def _write_values(path: Path, plan: _Plan, gpus_per_node: int, sites: int | None) -> None:
+def _write_values(path: Path, plan: _Plan, sites: int | None) -> None:
     model, run, hub, hosts, _, best, sized, sizing, site = plan
     _check_fits(best, sizing)
     chosen = replace(
@@ -318,7 +317,7 @@ def _write_values(path: Path, plan: _Plan, gpus_per_node: int, sites: int | None
         chosen,
         sizing,
         sized.rank,
-        gpus_per_node=gpus_per_node,
+        gpus_per_node=hosts.gpus_per_node,
         hub=hub,
         num_sites=sites,
         site=site,
@@ -344,6 +343,8 @@ def _assumptions(model: FleetModel, run: RunSettings, hub: Hub, hosts: Hosts) ->
         "shard-memory": with_unit(hub.shard_memory, _BYTES),
         "shard-link": with_unit(hub.shard_link, RATE),
         **({"ranks": hosts.ranks} if hosts.ranks else {}),
+        **({"ranks-per-replica": hosts.ranks_per_replica} if hosts.ranks_per_replica else {}),
+        "gpus-per-node": hosts.gpus_per_node,
         "rank-memory": with_unit(hosts.rank_memory, _BYTES),
         "rank-cores": f"{hosts.rank_cores:g}",
         "rank-link": with_unit(hosts.rank_link, RATE),
@@ -477,6 +478,9 @@ def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
     )
     if rank.island_bits_per_s:
         text += f" and {with_unit(rank.island_bits_per_s, RATE)}/s to the other ranks"
+    if rank.machine_bits_per_s:
+        rate = with_unit(rank.machine_bits_per_s, RATE)
+        text += f". Its machine receives {rate}/s from the learner's other machines"
     text += (
         f". Its fragments in flight take at most {size(round(rank.device_bytes))} on its GPU, and "
         f"pin at most {size(round(rank.pinned_bytes))} more on the host"
@@ -486,7 +490,8 @@ def _rank_text(rank: RankLoad, hosts: Hosts) -> str:
         return text
     remedies = [" and ".join(_RANK_REMEDIES[name] for name in lacking)]
     remedies += [] if "memory" in lacking else ["a higher -H"]
-    remedies += ["more --ranks"] if hosts.rank_routes else ["every rank a route"]
+    more_ranks = "more --ranks-per-replica" if hosts.ranks_per_replica else "more --ranks"
+    remedies += [more_ranks if hosts.rank_routes else "every rank a route"]
     return f"{text}\nThe ranks cannot sustain that. Give {', or '.join(remedies)}."
 
 

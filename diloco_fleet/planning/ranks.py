@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from decoupled_diloco.config.fields import quantity, setting
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.layout.in_flight import most_on_device, most_pinned, most_retained
+from decoupled_diloco.layout.in_flight import MAX_STAGED, most_on_device, most_pinned, most_retained
 from decoupled_diloco.rpc.stripes import MAX_CONNECTIONS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
@@ -36,8 +36,8 @@ MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
 STATE_COPY_BYTES: Final = 3 * costs.FP32_BYTES
 """Per parameter, the one host copy that checkpoints, snapshots and donations share, with AdamW."""
 
-_EXCHANGED_BYTES: Final = 2 * costs.FP32_BYTES
-"""Per parameter and full sync, between the ranks: once for the push, and once for the update."""
+_REPLICA_UPDATES: Final = 2
+"""Updates in a replica's host memory at its peak: one waits for its step while the next arrives."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,21 +49,34 @@ class Hosts:
     """
 
     ranks: int | None = setting(None, "processes of one learner [default: one per chip]")
+    ranks_per_replica: int | None = setting(
+        None, "ranks that shard one copy of the model: 1 for DDP [default: all]"
+    )
+    gpus_per_node: int = setting(8, "ranks on one machine")
     rank_memory: float = quantity(64 * 2.0**30, SIZE, "host memory that one rank can spare")
     rank_cores: float = setting(1.0, "cores that one rank can spare, on average")
-    rank_link: float = quantity(10e9, RATE, "a rank's bandwidth to the others, for gloo")
+    rank_link: float = quantity(10e9, RATE, "a rank's bandwidth to other machines, for gloo")
     rank_routes: bool = setting(True, "every rank reaches the synchronizer, not only rank 0")
 
     def __post_init__(self) -> None:
         for name, least, example in (
             ("ranks", 1, "8"),
+            ("ranks_per_replica", 1, "8"),
+            ("gpus_per_node", 1, "8"),
             ("rank_memory", 1e6, "64GiB"),
             ("rank_cores", 0.01, "1"),
             ("rank_link", 1e3, "10Gbit"),
         ):
             if (value := getattr(self, name)) is not None and not least <= value <= 1e15:
-                why = f"{name} is {value}; give {least:g} to 1e15, such as {example}"
+                flag = f"--{name.replace('_', '-')} {example}"
+                why = f"{name} is {value}; give {least:g} to 1e15, such as {flag}"
                 raise UsageError(Reason.CONFIG_INVALID, why)
+        if self.ranks and self.ranks % (self.ranks_per_replica or 1):
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                f"{self.ranks} ranks do not form whole replicas of {self.ranks_per_replica}; give "
+                "--ranks a multiple of --ranks-per-replica",
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,60 +87,112 @@ class RankLoad:
         num_ranks: the ranks of one learner.
         num_holders: those that hold a range. A range is at least one slab.
         memory_bytes: peak host memory, with a checkpoint in flight, in the slowest learner.
+        checkpoint_bytes: of that, its share of the copy for a checkpoint that its machine makes.
         pinned_bytes: the bound on further host memory that a GPU pins, however slow the learner.
         device_bytes: the bound on GPU memory.
         busy_cores: cores that are busy on average.
         hub_bits_per_s: traffic with the synchronizer, in the busier direction.
         island_bits_per_s: traffic with the other ranks, in each direction.
+        network_bits_per_s: the part of that with ranks on other machines.
+        machine_bits_per_s: the same for all ranks of its machine together.
     """
 
     num_ranks: int
     num_holders: int
     memory_bytes: float
+    checkpoint_bytes: float
     pinned_bytes: float
     device_bytes: float
     busy_cores: float
     hub_bits_per_s: float
     island_bits_per_s: float
+    network_bits_per_s: float
+    machine_bits_per_s: float
 
     def shortages(self, hosts: Hosts) -> list[str]:
         """Returns which of ``memory``, ``cores`` and ``link`` the hosts lack."""
         lacks = {
             "memory": self.memory_bytes + self.pinned_bytes > hosts.rank_memory,
             "cores": self.busy_cores > hosts.rank_cores,
-            "link": self.island_bits_per_s > MOST_OF_LINK * hosts.rank_link,
+            "link": self.network_bits_per_s > MOST_OF_LINK * hosts.rank_link,
         }
         return [name for name, is_lacking in lacks.items() if is_lacking]
 
 
+class _Island(NamedTuple):
+    """A learner's ranks. Those of a replica are consecutive, and so are those of a machine."""
+
+    num_ranks: int
+    per_replica: int
+    per_machine: int
+
+    @property
+    def replicas(self) -> float:
+        return self.num_ranks / self.per_replica
+
+    @property
+    def machine_share(self) -> float:
+        """The share of the model that one machine holds."""
+        return min(self.per_machine / self.per_replica, 1.0)
+
+    def received_bytes(self, run: RunSettings, together: int) -> float:
+        """Returns what a group of consecutive ranks gets from outside, per parameter and sync."""
+        owned = together / self.num_ranks
+        held = min(together / self.per_replica, 1.0)
+        for_push, for_update = owned * (1 - held), held * (1 - owned)
+        # To keep their delayed steps, replicas get the pushed copy in the same two moves.
+        passes = 2 if run.keeps_delayed_steps and self.replicas > 1 else 1
+        return costs.FP32_BYTES * passes * (for_push + for_update)
+
+
 def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
-    """Sizes the busiest rank for equal fragments, in an island whose model is sharded."""
+    """Sizes the busiest rank for equal fragments."""
     num_ranks = hosts.ranks or max(int(model.chips // run.num_learners), 1)
+    per_replica = min(hosts.ranks_per_replica or num_ranks, num_ranks)
+    island = _Island(num_ranks, per_replica, min(hosts.gpus_per_node, num_ranks))
     holders = min(num_ranks, math.ceil(model.params / run.num_fragments / SLAB))
-    is_island, sync_s = num_ranks > 1, run.sync_interval * model.step
-    wire = [costs.wire_bytes(x) for x in (run.codec_up, run.codec_down)]
-    more_wire = sum(wire) - 2 * costs.wire_bytes(MEASURED_RUN.codec_up)
-    in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
-    in_flight *= _share_in_flight(run, _slowest_span(model, run)) / _share_in_flight(MEASURED_RUN)
-    memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
-    memory += more_wire * _share_in_flight(run)
-    cpu_ns = ALONE.cpu_ns + is_island * EXCHANGE.cpu_ns + more_wire * _ns_per_wire_byte()
-    own, copy = model.params / holders, STATE_COPY_BYTES * model.params / num_ranks
+    own = model.params / holders
     relayed = 0.0 if hosts.rank_routes else model.params - own
+    wire = [costs.wire_bytes(x) for x in (run.codec_up, run.codec_down)]
+    sync_s = run.sync_interval * model.step
+
+    span = _slowest_span(model, run)
+    copy = STATE_COPY_BYTES * model.params * island.machine_share / island.per_machine
+    replicated = model.params / per_replica - model.params / num_ranks
+    memory = copy + own * _owner_bytes(run, span, is_island=num_ranks > 1)
+    memory += replicated * _replica_bytes(run, span)
+    memory += relayed * sum(wire) * _share_in_flight(run)
     fragment_bytes = costs.FP32_BYTES * model.params / run.num_fragments / num_ranks
-    span, keeps_steps = longest_span(run.num_fragments), run.keeps_delayed_steps
-    if keeps_steps:
-        retained = most_retained(run.overlap, _slowest_span(model, run))
-        memory += costs.FP32_BYTES * retained / run.num_fragments
+    pinned = most_pinned(
+        run.overlap,
+        longest_span(run.num_fragments),
+        keeps_steps=run.keeps_delayed_steps,
+        replicas=island.replicas,
+    )
+
+    cpu_ns = own * (ALONE.cpu_ns + _more_wire_bytes(run) * _ns_per_wire_byte())
+    cpu_ns += relayed * _passing_ns(run)
+    if num_ranks > 1:
+        # The exchange was measured without replicas, and its time follows the bytes that it moves.
+        measured = island._replace(per_replica=num_ranks).received_bytes(MEASURED_RUN, 1)
+        cpu_ns += own * EXCHANGE.cpu_ns * island.received_bytes(run, 1) / measured
+
+    from_ranks = model.params * island.received_bytes(run, 1)
+    from_machines = model.params * island.received_bytes(run, island.per_machine)
+    passed_on = relayed * max(wire)
+    passed_far = passed_on * (num_ranks - island.per_machine) / max(num_ranks - 1, 1)
     return RankLoad(
         num_ranks=num_ranks,
         num_holders=holders,
-        memory_bytes=own * memory + copy + relayed * sum(wire) * _share_in_flight(run),
-        pinned_bytes=fragment_bytes * most_pinned(run.overlap, span, keeps_steps=keeps_steps),
-        device_bytes=fragment_bytes * most_on_device(),
-        busy_cores=(own * cpu_ns + relayed * _passing_ns(run)) * 1e-9 / sync_s,
+        memory_bytes=memory,
+        checkpoint_bytes=copy,
+        pinned_bytes=fragment_bytes * pinned,
+        device_bytes=fragment_bytes * most_on_device(island.replicas),
+        busy_cores=cpu_ns * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
-        island_bits_per_s=8 * (is_island * own * _EXCHANGED_BYTES + relayed * max(wire)) / sync_s,
+        island_bits_per_s=8 * (from_ranks + passed_on) / sync_s,
+        network_bits_per_s=8 * (from_machines / island.per_machine + passed_far) / sync_s,
+        machine_bits_per_s=8 * (from_machines + passed_far) / sync_s,
     )
 
 
@@ -137,6 +202,29 @@ def hub_connections(num_learners: int, num_ranks: int) -> int:
     Each rank has one. A learner has more for reports, for recoveries and on a long link.
     """
     return num_learners * (num_ranks + 2 + MAX_CONNECTIONS)
+
+
+def _owner_bytes(run: RunSettings, span: int, *, is_island: bool) -> float:
+    """Returns a rank's peak memory per parameter of its own ranges."""
+    in_flight = ALONE.memory_bytes - costs.FP32_BYTES + is_island * EXCHANGE.memory_bytes
+    in_flight *= _share_in_flight(run, span) / _share_in_flight(MEASURED_RUN)
+    memory = costs.FP32_BYTES * (1 + run.error_feedback) + in_flight
+    memory += _more_wire_bytes(run) * _share_in_flight(run)
+    if run.keeps_delayed_steps:
+        memory += costs.FP32_BYTES * most_retained(run.overlap, span) / run.num_fragments
+    return memory
+
+
+def _replica_bytes(run: RunSettings, span: int) -> float:
+    """Returns a rank's peak memory per parameter that it holds beyond an even share."""
+    updates = min(_REPLICA_UPDATES + span - 1, MAX_STAGED + 1, run.num_fragments)
+    return costs.FP32_BYTES * updates * (2 if run.keeps_delayed_steps else 1) / run.num_fragments
+
+
+def _more_wire_bytes(run: RunSettings) -> float:
+    """Returns the bytes per parameter that a push and an update take beyond `MEASURED_RUN`."""
+    wire = costs.wire_bytes(run.codec_up) + costs.wire_bytes(run.codec_down)
+    return wire - 2 * costs.wire_bytes(MEASURED_RUN.codec_up)
 
 
 def _passing_ns(run: RunSettings) -> float:

@@ -55,7 +55,7 @@ SURFACE = {
     "plan": f"{MODEL} -M -K -H --codec --all --png --shards --standby --shard-link --shard-memory "
     "--width "
     "--outer-optimizer --ranks --rank-memory --rank-link --rank-cores --rank-routes --sites "
-    "--values --gpus-per-node --total-tokens",
+    "--values --gpus-per-node --ranks-per-replica --total-tokens",
     "tape show": "--kind --learner --since --until --json",
     "tape verify": "",
     "tape stats": "--json",

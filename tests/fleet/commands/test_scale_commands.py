@@ -114,6 +114,7 @@ def test_the_printed_assumptions_are_flags_that_give_the_same_plan(diloco) -> No
 
 def test_the_printed_assumptions_include_the_budgets_of_ranks_and_shards(diloco) -> None:
     budgets = "--ranks 2 --rank-memory 1GB --rank-cores 0.5 --rank-link 1Gbit --shard-memory 8GB"
+    budgets += " --ranks-per-replica 1 --gpus-per-node 1"
     text = diloco(f"{SIZED} {budgets} --outer-optimizer nesterov")
     assert diloco(f"{SIZED} {text.splitlines()[0].removeprefix('Assuming ')}") == text
 
@@ -279,10 +280,21 @@ def test_ranks_divide_a_learners_work_and_pay_for_their_exchange(diloco) -> None
     one, some, more = (rank_of(diloco, f"--ranks {x}") for x in (1, 8, 64))
     assert one["memory_bytes"] > 4 * 70e9
     assert (one["hub_bits_per_s"], one["island_bits_per_s"]) == (pytest.approx(16 * 70e9 / 48), 0)
-    assert some["island_bits_per_s"] == pytest.approx(64 * 70e9 / 48 / 8)
+    for count, rank in ((8, some), (64, more)):  # The blocks of a rank's own range do not travel.
+        assert rank["island_bits_per_s"] == pytest.approx(64 * 70e9 / 48 / count * (1 - 1 / count))
     assert one["busy_cores"] / 8 < some["busy_cores"] < one["busy_cores"] / 2
-    for key in ("memory_bytes", "busy_cores", "hub_bits_per_s", "island_bits_per_s"):
+    for key in ("memory_bytes", "busy_cores", "hub_bits_per_s"):
         assert more[key] == pytest.approx(some[key] / 8)
+
+
+def test_a_machine_pays_once_for_the_updates_and_checkpoints_of_its_replicas(diloco) -> None:
+    fragment = 4 * 70e9 / 24
+    for gpus in (1, 8):
+        rank = rank_of(diloco, f"--ranks {4 * gpus} --gpus-per-node {gpus} --ranks-per-replica 1")
+        assert rank["machine_bits_per_s"] == pytest.approx(32 * 70e9 / 48 * 3 / 4)
+        assert gpus * rank["checkpoint_bytes"] == pytest.approx(12 * 70e9)
+        assert rank["device_bytes"] == pytest.approx(2 * fragment + 3 * fragment / (4 * gpus))
+    assert "whole replicas of 3" in diloco(f"{ISLAND} --ranks 8 --ranks-per-replica 3", code=64)
 
 
 def test_the_plan_counts_the_fragments_in_flight_of_the_slowest_possible_learner(diloco) -> None:
