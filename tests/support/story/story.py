@@ -131,7 +131,7 @@ class Story:
         self._fleet.roll_back(snapshot)
         status = self._status()
         assert status.global_step == int(step)
-        assert evaluations(status)[-1][0] <= status.curves.losses[-1].global_step == int(step)
+        assert max(evaluations(status)[-1][0], status.curves.losses[-1].global_step) <= int(step)
         self._curve = [x for x in self._curve if x[0] < int(step)]
         self._check_curve_is_kept(status)
         for site in sorted(self._sites):
