@@ -142,7 +142,7 @@ def command(
     codecs: Sequence[str], sites: int | None, show_all: bool, as_json: bool, png: Path | None,
     values_file: Path | None, config: Path | None, **flags: object,
 ) -> None:  # fmt: skip
-    """Compare ways to divide chips into learners, and size the shards and ranks.
+    """Compare ways to divide chips into learners, and size the hub and the ranks.
 
     For example: diloco plan --params 70e9 --chips 600000 --link 10Gbit. Repeat -M, -K, -H or
     --codec to choose what is compared. Give each once to size a run that you have chosen.
@@ -413,7 +413,7 @@ def _shards_text(sizing: Sizing, run: RunSettings) -> str:
         answer += " each for the leader and the standby"
     text = (
         f"{with_unit(sizing.params, _PARAMS)} parameters, M = {sizing.num_learners}, "
-        f"{sizing.codec}, a full sync every {sizing.sync_s:g} s: {answer}.\n"
+        f"{sizing.codec}, a sync every {sizing.sync_s:g} s: {answer}.\n"
         f"Processes needed for memory: {needed['memory']}, for CPU: {needed['cpu']}, for the link: "
         f"{needed['link']}."
     )
@@ -442,7 +442,7 @@ def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
         text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
     if run.recipe == FAST:
         text += (
-            " With fewer cores than it keeps busy, the hub warns and steps as Nesterov does, so "
+            " With fewer cores than it keeps busy, the leader warns and steps as Nesterov does, so "
             "the run keeps its speed but learns less per token."
         )
     return textwrap.fill(text, 100, break_on_hyphens=False)
