@@ -1,0 +1,66 @@
+"""The plain Accelerate loop keeps its data, optimizer and schedule through a kill."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from examples.common import BATCH, CONTEXT
+from tests.trainers.launched import EXAMPLES, Launched
+
+pytestmark = pytest.mark.release
+
+RECORDING = """
+import os, runpy, sys
+import common
+
+class Recorded:
+    def __len__(self):
+        return 10**6  # The run stays in its first epoch.
+
+    def __getitems__(self, indices, samples=common.SAMPLES):
+        with open(f"{os.getpid()}.batches", "a") as log:
+            print(indices, file=log)
+        return [samples[x % len(samples)] for x in indices]
+
+common.SAMPLES = Recorded()
+runpy.run_module("accelerate_loop")
+"""
+LAUNCH = """
+[ "$DILOCO_LEARNER_ID" = learner-0 ] && exec accelerate launch --num_processes=1 recording.py
+exec python -m torch.distributed.run --nproc-per-node=2 recording.py
+"""
+
+
+def test_a_process_and_a_killed_island_share_the_data_and_end_with_one_model(tmp_path):
+    (tmp_path / "recording.py").write_text(RECORDING)
+    fleet = Launched(tmp_path, PYTHONPATH=str(EXAMPLES), HF_HUB_OFFLINE="1")
+    fleet.assert_runs_the_wheel()
+    flags = "--learners=2", "--quorum=2", "--global-steps=80", "--pace=0.05"
+    with fleet.running(*flags, "--", "sh", "-c", LAUNCH) as run:
+        fleet.wait_for_global_step(30)
+        fleet.kill("learner-1")
+        assert run.wait(250) == 0
+    assert (fleet.restarts(), fleet.warnings()) == ({"learner-1": 1}, set())
+    assert fleet.lines("learner-1", "recovered")[-1]["source"] in {"peer", "checkpoint"}
+
+    # A killed rank has drawn the batches of up to two steps that it has not reported.
+    logs = [x.read_text().splitlines()[:-4] for x in tmp_path.glob("*.batches")]
+    samples = [index for log in logs for line in log for index in json.loads(line)]
+    assert len(logs) == 5
+    assert len(set(samples)) == len(samples) > 80 * BATCH
+
+    fleet.call("diloco", "export", fleet.files.root, "--out", "model")
+    exported = load_file(tmp_path / "model/model.safetensors")
+    for index, num_ranks in enumerate((1, 2)):
+        steps = fleet.steps(index)
+        assert {x["num_tokens"] for x in steps} == {num_ranks * 2 * BATCH * CONTEXT}
+        rates = [x["learning_rate"] for x in steps]
+        assert rates == sorted(rates, reverse=True)
+        assert (rates[0], rates[-1]) == pytest.approx((3e-3, 3e-4), rel=0.1)
+        assert steps[-1]["loss"] < 3.5  # An untrained model has 5.5.
+        saved = load_file(tmp_path / f"models/learner-{index}/model.safetensors")
+        torch.testing.assert_close(saved, exported, rtol=0, atol=0)
