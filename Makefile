@@ -70,7 +70,7 @@ help:
 	@echo 'make test-services   the Redis tests against Valkey, a learner behind nginx, and S3 on SeaweedFS'
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL, and a report to share; give TORCH=existing or TORCH=cuda'
 	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
-	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL and a nanoGPT-style loop, each through a kill'
+	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL, Ray Train, Accelerate and a nanoGPT-style loop, each through a kill'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make test-lowest-torch, test-newest-python   the fast tests and fleets on torch 2.6, or Python 3.14; needs micromamba'
@@ -161,7 +161,7 @@ standin: $(STAMP)
 
 # Each layer gets a new wheel of this tree, which the programs that the tests start then import.
 .PHONY: trainer-environments test-trainers
-trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines)
+trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines ray)
 	@rm -rf .make/wheel
 	@$(BIN)/python -m build --no-isolation --outdir .make/wheel > .make/wheel.log
 	@for layer in $(^D); do \
@@ -169,11 +169,13 @@ trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torc
 
 test-trainers: trainer-environments
 	@$(PYTEST_ENV) .make/trainers-integrations/bin/python $(PYTEST) -n 0 \
-		tests/trainers/test_nanogpt.py tests/trainers/test_trl.py $(ARGS)
+		$(addprefix tests/trainers/test_,accelerate.py nanogpt.py trl.py) $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-torchtitan/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_torchtitan.py $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-engines/bin/python $(PYTEST) -n 0 \
 		$(addprefix tests/trainers/test_,deepspeed.py megatron.py engines_on_device.py) $(ARGS)
+	@$(PYTEST_ENV) .make/trainers-ray/bin/python $(PYTEST) -n 0 \
+		tests/trainers/test_ray.py tests/trainers/test_scheduler_manifests.py $(ARGS)
 
 # The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it
 # names the Python that .venv is made from, which has none of the packages.

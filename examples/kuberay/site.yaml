@@ -23,6 +23,7 @@ spec:
   shutdownAfterJobFinishes: true
   rayClusterSpec:
     rayVersion: "2.61.0"
+    authOptions: {mode: token} # This release of Ray does not start without a token.
     headGroupSpec:
       rayStartParams: {num-cpus: "0"}
       template:

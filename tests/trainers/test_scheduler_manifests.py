@@ -40,6 +40,7 @@ class WorkerGroup(HeadGroup):
 
 class RayCluster(Fields):
     ray_version: str
+    auth_options: dict[Literal["mode"], Literal["token", "disabled"]]
     head_group_spec: HeadGroup
     worker_group_specs: list[WorkerGroup]
 
