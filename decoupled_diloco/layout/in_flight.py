@@ -1,6 +1,6 @@
 """Limits on the fragments in flight between a learner's accelerator and its host.
 
-The learner enforces them, and ``diloco plan`` counts them. See docs/accelerators.md.
+The learner enforces them, and ``diloco plan`` counts them. See docs/islands.md#memory-in-flight.
 """
 
 from __future__ import annotations

@@ -347,7 +347,7 @@ def test_impossible_hosts_are_refused(diloco, flag) -> None:
 
 @pytest.mark.parametrize(("params", "flags"), [("1B", "--shards 4"), ("7B", ""), ("70B", "")])
 def test_the_sizing_table_of_the_manual_is_what_the_plan_computes(diloco, params, flags) -> None:
-    page = Path(__file__).parents[3] / "docs" / "sizing.md"
+    page = Path(__file__).parents[3] / "docs" / "scale-out.md"
     section = page.read_text().partition("## Shards and ranks")[2].partition("\n## ")[0]
     [command] = re.findall(r"^diloco (plan .*)", section, re.MULTILINE)
     line = re.sub(r"--params \S+", f"--params {params} {flags} --json", command)
