@@ -48,7 +48,7 @@ _SHORTEST_SAMPLE_S: Final = 1.0
 
 
 class Wait(NamedTuple):
-    """The time until a state has arrived, in seconds and in full synchronizations."""
+    """The time until a state has arrived, in seconds and in syncs."""
 
     seconds: float = 0.0
     num_syncs: float = 0.0
@@ -80,7 +80,7 @@ class Offer:
         source: the source.
         num_steps: the optimizer's own count of its steps.
         num_global_steps: the global steps over which the state was trained since it was fresh.
-        age_syncs: the full synchronizations since it was saved; infinite until the join shows them.
+        age_syncs: the syncs since it was saved; infinite until the join shows them.
         wait: the time that it still needs to arrive.
         may_be_discarded: whether it may hold rounds that a restore of the run has undone.
     """
@@ -141,7 +141,7 @@ def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice
     if file.source is not Source.OTHER and recover != "peer":
         return Choice(file.source, f"recover is {recover}")
     if file.source is not Source.OTHER and file.age_syncs < RECENT_SYNCS:
-        return Choice(file.source, f"that is less than {RECENT_SYNCS} full synchronizations old")
+        return Choice(file.source, f"that is less than {RECENT_SYNCS} syncs old")
     if peer is None:
         return Choice(file.source, "no peer gave its state")
     # After a restart of the whole fleet, the first peer to train may have started fresh.
@@ -152,7 +152,7 @@ def _checkpoint_or_peer(file: Offer, peer: Offer | None, recover: str) -> Choice
     if file.source is not Source.OTHER and is_long and file.age_syncs <= _AGE_PER_WAIT * num_syncs:
         return Choice(
             file.source,
-            f"that is {file.age_syncs:.1f} full synchronizations old, and a peer's state would "
+            f"that is {file.age_syncs:.1f} syncs old, and a peer's state would "
             f"take {num_syncs:.1f} more to arrive",
         )
     return Choice(Source.PEER, f"its state is newer than {file.source.value}")

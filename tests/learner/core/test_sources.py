@@ -29,7 +29,7 @@ OFFERS = {source.name.lower(): Offer(source, 50, 50) for source in Source} | {
         ("earlier_snapshot other", "peer", "earlier_snapshot", "no peer"),
         ("other", "peer", "other", "no peer"),
         ("own peer", "peer", "peer", "newer than its own checkpoint"),
-        ("current peer", "peer", "own", "less than 5 full synchronizations"),
+        ("current peer", "peer", "own", "less than 5 syncs"),
         ("recent distant", "peer", "own", "5.0 more to arrive"),
         ("recent large", "peer", "peer", "newer"),
         ("recent quick", "peer", "peer", "newer"),
