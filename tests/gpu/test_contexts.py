@@ -93,5 +93,5 @@ def drop_a_copy_on_another_thread() -> tuple[list[int], int]:
     return gpus_with_a_context(), torch.cuda.current_device()
 
 
-def test_a_thread_of_the_script_may_collect_the_librarys_events(on_two_gpus):
+def test_a_thread_of_the_script_may_collect_our_events(on_two_gpus):
     assert on_two_gpus.run(drop_a_copy_on_another_thread) == [[[1], 1]]

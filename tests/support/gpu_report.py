@@ -106,7 +106,7 @@ class Report:
         header = ["The highest rank", *(x for title in self._costs for x in (title, "Plan"))]
         columns = list(self._costs.values())
         rows = [[k, *(_figure(x) for column in columns for x in column[k])] for k in columns[0]]
-        note = "The plan's GPU memory and pinned memory are upper bounds."
+        note = "The plan gives upper bounds for GPU and pinned memory, and counts no fixed costs."
         return f"{markdown_table(header, rows).strip()}\n\n{note}"
 
 
