@@ -219,14 +219,17 @@ VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training
 .PHONY: test-lowest-torch test-newest-python
 # There, SequentialLR warns about a call of its own, and DTensor about any mesh of CPUs.
 test-lowest-torch: PYTEST += -W 'ignore:The epoch parameter' -W 'ignore:DTensor random operators'
+# grpcio's wheel would load the system's C++ library first, which may be too old for this torch.
+test-lowest-torch test-newest-python: CONDA_ENV = $(PYTEST_ENV) \
+	LD_PRELOAD='$(CURDIR)/.make/$*/conda/lib/libstdc++.so.6'
 test-lowest-torch test-newest-python: test-%:
 	@command -v micromamba >/dev/null || { echo 'error: $@ needs micromamba on the PATH' >&2; exit 69; }
 	@rm -rf .make/$*
 	@micromamba create --yes --quiet --prefix '$(CURDIR)/.make/$*/conda' \
 		--override-channels --channel conda-forge $(CONDA_$*)
 	@PYTHON='$(CURDIR)/.make/$*/conda/bin/python' scripts/setup.sh --venv .make/$*/venv --torch existing
-	@$(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) -n 3 --tier=fast $(ARGS)
-	@TEST_DEVICE=cpu $(PYTEST_ENV) .make/$*/venv/bin/python $(PYTEST) --fresh-processes $(VERSION_FLEETS) $(ARGS)
+	@$(CONDA_ENV) .make/$*/venv/bin/python $(PYTEST) -n 3 --tier=fast $(ARGS)
+	@TEST_DEVICE=cpu $(CONDA_ENV) .make/$*/venv/bin/python $(PYTEST) --fresh-processes $(VERSION_FLEETS) $(ARGS)
 
 # The parts run in sequence, even with -j, because each needs the whole machine. A failure does not
 # stop later parts, so one long run shows every failure.

@@ -46,7 +46,8 @@ def _index(device: AnyDevice = None) -> int:
     return accelerator.current_device_index() if index is None or index < 0 else index
 
 
-class _DeviceContext(accelerator.device_index):
+# `make test-gpu` imports this module with a user's torch too, and 2.6 lacks the class.
+class _DeviceContext(getattr(accelerator, "device_index", object)):
     def __init__(self, device: AnyDevice) -> None:
         super().__init__(_index(device))
 
