@@ -219,6 +219,8 @@ VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training
 .PHONY: test-lowest-torch test-newest-python
 # There, SequentialLR warns about a call of its own, and DTensor about any mesh of CPUs.
 test-lowest-torch: PYTEST += -W 'ignore:The epoch parameter' -W 'ignore:DTensor random operators'
+# There, Hypothesis warns about its own generator, and Python about an argument that is wrong on purpose.
+test-newest-python: PYTEST += -W 'ignore:It looks like `register_random`' -W 'ignore:argument must be 3-item tuple'
 # grpcio's wheel would load the system's C++ library first, which may be too old for this torch.
 test-lowest-torch test-newest-python: CONDA_ENV = $(PYTEST_ENV) \
 	LD_PRELOAD='$(CURDIR)/.make/$*/conda/lib/libstdc++.so.6'

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
+from functools import partial
 from itertools import islice, pairwise
 from types import SimpleNamespace
 
@@ -317,8 +318,12 @@ class Rows(IterableDataset):
         return iter(self.rows)
 
 
+def stacked(length, rows):
+    return torch.stack(rows)[:, :length]
+
+
 def cut(length):
-    return {"collate_fn": lambda rows: torch.stack(rows)[:, :length]}
+    return {"collate_fn": partial(stacked, length)}
 
 
 @pytest.mark.parametrize(
