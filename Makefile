@@ -211,10 +211,13 @@ test-lowest test-newest: test-%: $(STAMP)
 # conda-forge has Pythons with CPU builds of torch. The rest is installed as for a user's own torch.
 CONDA_lowest-torch := python=3.11 'pytorch=2.6=cpu_generic*'
 CONDA_newest-python := python=3.14 'pytorch=*=cpu_generic*'
-# A fleet of the shipped trainer, an island, and a script whose loader's workers get SIGTERM.
-VERSION_FLEETS := tests/integration/test_fleet_single.py tests/gpu/test_training.py \
+# The FSDP2 of torch 2.6 does not run on CPUs.
+ISLANDS_lowest-torch := (ddp or tp) and not fsdp2
+ISLANDS_newest-python := fsdp2 and not tp
+# A fleet of the shipped trainer, islands, and a script whose loader's workers get SIGTERM.
+VERSION_FLEETS = tests/integration/test_fleet_single.py tests/gpu/test_training.py \
 	tests/learner/test_loader_workers.py tests/learner/test_ordinary_scripts.py \
-	-k 'one_learner_is_a_fleet or (every_copy and fsdp2 and not tp) or forkserver'
+	-k 'one_learner_is_a_fleet or (every_copy and $(ISLANDS_$*)) or forkserver'
 
 .PHONY: test-lowest-torch test-newest-python
 # There, SequentialLR warns about a call of its own, and DTensor about any mesh of CPUs.
