@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, Self, Typ
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog, UnusableFileError
 from decoupled_diloco.values.versions import Version
@@ -232,7 +233,7 @@ def _may_be_torn(
     an unreadable record, the nearest readable one before it in its term gives the setting.
     """
     before = [x for x in reversed(older) if x.term == file.term]
-    if not before or not file.path.exists():  # A running synchronizer has removed it.
+    if not before or not presence.exists(file.path):  # A running synchronizer has removed it.
         return False
     if stored is not None:
         return not stored.forced

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.store_format import RUN_FILE, STORES_OF_A_RUN, seal, unseal
 from decoupled_diloco.values.urls import Url
 
@@ -109,7 +109,7 @@ def description_file(snapshot: Path) -> Path:
     """
     above = snapshot.resolve().parent.parent
     for folder in (snapshot, above, *(above / name for name in STORES_OF_A_RUN)):
-        if (folder / RUN_FILE).is_file():
+        if presence.is_file(folder / RUN_FILE):
             return folder / RUN_FILE
     raise UsageError(
         Reason.RUN_NOT_FOUND,

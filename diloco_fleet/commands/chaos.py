@@ -16,6 +16,7 @@ import click
 from decoupled_diloco.config.flags import ADDRESSES, INTEGER
 from decoupled_diloco.errors import EXIT_OK, EXIT_TERMINATED, DilocoError, Reason, UsageError
 from decoupled_diloco.security.credentials import Security
+from decoupled_diloco.storage import presence
 from diloco_fleet.admin.security_options import security_of, security_options
 from diloco_fleet.chaos.exclusive import lock_fleet
 from diloco_fleet.chaos.scenario import Scenario
@@ -382,7 +383,7 @@ def _check_folder(folder: Path, *, is_new: bool) -> None:
 
     if not _exists(folder):
         return
-    if not folder.is_dir():
+    if not presence.is_dir(folder):
         why = "is not a folder"
     elif is_new:
         why = "already exists"
@@ -400,7 +401,7 @@ def _exists(path: Path) -> bool:
         UsageError: CONFIG_INVALID if the name is too long or its folder is not accessible.
     """
     try:
-        return path.exists()
+        return presence.exists(path)
     except OSError as error:
         raise UsageError(
             Reason.CONFIG_INVALID, f"{path} cannot be accessed: {error.strerror}", path=path

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
@@ -30,7 +31,7 @@ def new_run(root: Path) -> Iterator[RunFiles]:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     with storage_errors(root, "creating"):
-        occupied = any(root.iterdir()) if root.is_dir() else root.exists()
+        occupied = any(root.iterdir()) if presence.is_dir(root) else presence.exists(root)
         if occupied:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -53,7 +54,7 @@ def existing_run(*roots: Path) -> RunFiles:
     """
     for root in roots:
         files = RunFiles(root.resolve())
-        if files.config.is_file():
+        if presence.is_file(files.config):
             return files
     raise UsageError(
         Reason.RUN_NOT_FOUND,
@@ -78,7 +79,7 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
         return resolved
     trainer, fleet = resolved.trainer.value, resolved.fleet.value
     notes = []
-    if files.data.exists():
+    if presence.exists(files.data):
         info = open_corpus(files.data, trainer.corpus_hash).info
         resolved = as_prepared(resolved, files.config, info)
         notes.append("the run keeps the corpus that it has")
@@ -107,10 +108,12 @@ def with_corpus(files: RunFiles, resolved: Resolved, *, is_only_copy: bool = Tru
 def with_known_hash(files: RunFiles, resolved: Resolved) -> Resolved | None:
     """Replaces `with_corpus` if the run has none, and a setting or a prepared one has its hash."""
     run, trainer = resolved.run.value, resolved.trainer.value
-    if resolved.command or files.data.exists():
+    if resolved.command or presence.exists(files.data):
         return None
     # A hash in the run's own file stems from the sources of an earlier call.
-    is_given = resolved.trainer.origins["corpus_hash"] != "file" or not files.config.exists()
+    is_given = resolved.trainer.origins["corpus_hash"] != "file" or not presence.exists(
+        files.config
+    )
     if is_given and trainer.corpus_hash and (run.data_mode != "leases" or run.data_length):
         return resolved
     if info := prepared_info(resolved.fleet.value.data):

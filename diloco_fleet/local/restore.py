@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.run_identity import new_uid, uid_at
 from decoupled_diloco.storage.snapshots import part_name
 from decoupled_diloco.values.urls import Url
@@ -53,7 +53,7 @@ def resume_from(
 
     snapshots = snapshots or files.snapshots
     # Restore the standby's store too: both must agree before either leads.
-    stores = [x for x in (files.store_of(0), files.store_of(1)) if x.exists()]
+    stores = [x for x in (files.store_of(0), files.store_of(1)) if presence.exists(x)]
     if not any(map(uid_at, stores)) and not complete_snapshots(snapshots):
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
@@ -98,7 +98,7 @@ def branch_from(
             f"the branch would begin after {num_tokens:,} tokens and end at {run.total_tokens:,}; "
             "give a higher --total-tokens, which counts the parent's",
         )
-    stores = [x for x in (files.store_of(0), files.store_of(1)) if x.exists()]
+    stores = [x for x in (files.store_of(0), files.store_of(1)) if presence.exists(x)]
     own = fleet.snapshots or files.snapshots
     result = branch_stores(
         stores,
@@ -168,7 +168,7 @@ def without_foreign_snapshots(resolved: Resolved) -> tuple[Resolved, Path | Url 
 
 def snapshots_in(location: Path | Url) -> Path | Url:
     """Returns the folder of snapshots of a run directory, and any other location unchanged."""
-    if isinstance(location, Path) and (files := RunFiles(location)).config.exists():
+    if isinstance(location, Path) and presence.exists((files := RunFiles(location)).config):
         return stored_fleet(files.config).snapshots or files.snapshots
     return location
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.files import storage_errors, write_file
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.run_files import RunFiles
@@ -122,5 +123,5 @@ def write_key(path: Path) -> None:
         DilocoError: DISK_FULL or STORAGE_FAILED.
     """
     with storage_errors(path, "writing"):
-        if not path.exists():
+        if not presence.exists(path):
             write_file(path, secrets.token_hex(_KEY_BYTES) + "\n", mode=0o600)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.run_identity import uid_at
 from decoupled_diloco.storage.snapshots import USED_SUFFIX, SnapshotName, line_of, part_name
 from decoupled_diloco.values.urls import Url
@@ -222,7 +223,9 @@ class Finder:
         """Returns the file that ``resume_from`` names, directly or by its snapshot."""
         if (given := self._resume_from) is None:
             return None
-        is_folder = given.is_dir() if isinstance(given, Path) else not given.name.endswith(_SUFFIX)
+        is_folder = (
+            presence.is_dir(given) if isinstance(given, Path) else not given.name.endswith(_SUFFIX)
+        )
         return given / part_name(self._learner_id) if is_folder else given
 
     def _newest_beside(self, own: Location) -> Location | None:

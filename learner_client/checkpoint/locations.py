@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.values.urls import Url
 
@@ -28,7 +28,7 @@ def exists(location: Location) -> bool:
     if isinstance(location, Url):
         return objects.exists(location)
     with storage_errors(location, "reading"):
-        return location.is_file()
+        return presence.is_file(location)
 
 
 def files_in(folder: Location) -> list[Location]:
@@ -45,7 +45,7 @@ def folders_in(folder: Location) -> list[str]:
     if isinstance(folder, Url):
         return objects.folders(folder)
     with storage_errors(folder, "listing"):
-        return [path.name for path in folder.iterdir() if path.is_dir()]
+        return [path.name for path in folder.iterdir() if presence.is_dir(path)]
 
 
 def make_parent(location: Location) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage import objects
+from decoupled_diloco.storage import objects, presence
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,
     Parent,
@@ -197,7 +197,7 @@ def _copy(source: Location, target: Location, replaced: Mapping[str, bytes]) -> 
             try:
                 draft.rename(target)
             except OSError:
-                if not (target / MANIFEST).exists():
+                if not presence.exists(target / MANIFEST):
                     raise
             sync_path(target.parent)
     finally:
@@ -219,7 +219,7 @@ def _write_files(source: Location, target: Location, replaced: Mapping[str, byte
 def _names(folder: Location) -> list[str]:
     if isinstance(folder, Url):
         return list(objects.sizes(folder))
-    return [x.name for x in listing(folder) if x.is_file()]
+    return [x.name for x in listing(folder) if presence.is_file(x)]
 
 
 def _blocks(file: Location) -> Iterable[bytes]:

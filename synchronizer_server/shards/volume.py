@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from decoupled_diloco.codecs import Payload
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.range_files import RangeFile
 from synchronizer_server.store.files import (
     TEMPORARY_SUFFIX,
@@ -86,7 +87,7 @@ class DiskVolume:
     def sync(self) -> None:
         """See `Volume`."""
         with self._syncing:
-            sync_all({path for path in self._unsynced if path.exists()})
+            sync_all({path for path in self._unsynced if presence.exists(path)})
             self._unsynced.clear()
 
     def remove(self, name: str) -> None:

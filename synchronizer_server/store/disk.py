@@ -48,6 +48,7 @@ from typing import Final, get_args
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
 from decoupled_diloco.storage.fragment_files import LogEntry
@@ -518,7 +519,7 @@ class DiskStore(RoundStore):
         """See ``RoundStore.read_positions``."""
         path = self._snapshots.positions_path(snapshot) if snapshot else self._paths.positions
         with storage_errors(path):
-            return read_file(path, Positions.decode) if path.exists() else None
+            return read_file(path, Positions.decode) if presence.exists(path) else None
 
     def keep_positions(self, positions: Positions, snapshot: SnapshotName | None = None) -> None:
         """See ``RoundStore.keep_positions``."""
@@ -537,7 +538,7 @@ class DiskStore(RoundStore):
         path = self._snapshots.curves_path(snapshot) if snapshot else self._paths.curves
         # A standby that takes over may still be writing the last curves that it received.
         with self._curves_lock, storage_errors(path):
-            return read_file(path, decode_curves) if path.exists() else None
+            return read_file(path, decode_curves) if presence.exists(path) else None
 
     def keep_curves(self, curves: Curves, snapshot: SnapshotName | None = None) -> None:
         """See ``RoundStore.keep_curves``."""

@@ -16,6 +16,7 @@ import numpy as np
 
 from decoupled_diloco import memory, open_files
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.files import NO_ROOM, fsync_path
 from decoupled_diloco.storage.fragment_files import BLOCK_BYTES, MIN_DIRECT_BYTES
 
@@ -257,7 +258,7 @@ def make_directory(path: Path) -> None:
         DilocoError: as ``storage_errors``.
     """
     with storage_errors(path):
-        missing = [p for p in (path, *path.parents) if not p.exists()]
+        missing = [p for p in (path, *path.parents) if not presence.exists(p)]
         path.mkdir(parents=True, exist_ok=True)
     # Even if it exists, because its creator may have crashed before the fsync.
     for directory in {path, *missing}:
@@ -345,7 +346,9 @@ class WriterLock:
         with self._checking, storage_errors(path):
             try:
                 # `access` is the faster test, and `exists` raises for a failing disk.
-                if self._holds(path) and all(os.access(x, os.F_OK) or x.exists() for x in others):
+                if self._holds(path) and all(
+                    os.access(x, os.F_OK) or presence.exists(x) for x in others
+                ):
                     return
             except (FileNotFoundError, FileExistsError, NotADirectoryError):
                 pass

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.outer import FragmentState, ShardedState
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.records import DAMAGE, corrupt, newest_complete, readable
 from synchronizer_server.store.envelope import Envelope, decode_record
@@ -143,7 +144,7 @@ def newest_num_shards(paths: StorePaths, run_id: str) -> int | None:
 
 def _refuse_rounds_without_record(paths: StorePaths) -> None:
     """Only a first install writes fragments beyond global step 0 before any record exists."""
-    if paths.unfinished.exists():
+    if presence.exists(paths.unfinished):
         return
     for global_step, path in paths.fragments():
         if global_step > 0:

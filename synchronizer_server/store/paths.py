@@ -8,6 +8,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.fragment_log import FileId
 from decoupled_diloco.storage.records import RecordFile, list_records
@@ -65,7 +66,7 @@ class StorePaths:
         return sorted(
             (int(match[1]), path)
             for path in listing(self.directory)
-            if (match := names.TERM_NAME.fullmatch(path.name)) is not None and path.is_dir()
+            if (match := names.TERM_NAME.fullmatch(path.name)) is not None and presence.is_dir(path)
         )
 
     def records(self) -> list[RecordFile]:
@@ -90,7 +91,7 @@ class StorePaths:
     def temporary(self) -> Iterator[Path]:
         """Files that a crash left half-written."""
         for file in (self.buffers, self.positions, self.curves):
-            if (draft := file.with_name(file.name + TEMPORARY_SUFFIX)).exists():
+            if presence.exists(draft := file.with_name(file.name + TEMPORARY_SUFFIX)):
                 yield draft
         for directory in [self.root, *(path for _, path in self.terms())]:
             for path in listing(directory):

@@ -27,6 +27,7 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
 from decoupled_diloco.storage.records import read_file
@@ -110,7 +111,7 @@ class DiskSnapshots:
         directory = self._directory(name)
         make_directory(directory)
         # First, because the buffers may be replaced while the fragments are copied.
-        if self._paths.buffers.exists():
+        if presence.exists(self._paths.buffers):
             _link(self._paths.buffers, directory / BUFFERS_FILE)
         for file in _files_of(envelope):
             _link(self._paths.file(file), directory / file.name)
@@ -143,10 +144,10 @@ class DiskSnapshots:
         """
         directory = self._directory(name)
         with storage_errors(directory):
-            if not directory.is_dir():
+            if not presence.is_dir(directory):
                 return
             manifest = directory / MANIFEST
-            if manifest.exists():
+            if presence.exists(manifest):
                 if is_foreign(directory, uid_at(self._paths.root)):
                     return
                 manifest.unlink()
@@ -156,7 +157,7 @@ class DiskSnapshots:
     def clean(self, term: int) -> None:
         """Removes the incomplete snapshots of the terms before ``term``."""
         earlier = (name for name in self._own_names() if name.term < term)
-        self._remove_all(x for x in earlier if not (self._directory(x) / MANIFEST).exists())
+        self._remove_all(x for x in earlier if not presence.exists(self._directory(x) / MANIFEST))
 
     def complete(self) -> list[Manifest]:
         """Returns the complete snapshots, oldest first. A damaged manifest is logged and skipped.
@@ -228,7 +229,7 @@ class DiskSnapshots:
         """
         directory = self._directory(name)
         touched: set[Path] = set()
-        if not self._paths.run.exists():  # The store was lost, and this one is empty.
+        if not presence.exists(self._paths.run):  # The store was lost, and this one is empty.
             _link(directory / RUN_FILE, self._paths.run)
             touched.add(self._paths.root)
         for file in _files_of(envelope):
@@ -245,7 +246,7 @@ class DiskSnapshots:
 
     def _names(self) -> list[SnapshotName]:
         """Returns the names of all snapshots, complete or not, oldest first."""
-        if not self._paths.snapshots.is_dir():
+        if not presence.is_dir(self._paths.snapshots):
             return []
         return names_among(path.name for path in listing(self._paths.snapshots))
 
@@ -322,7 +323,7 @@ def _link(source: Path, target: Path) -> None:
     """
     with storage_errors(target):
         sync_path(source)  # with durability async it may not be on the disk yet
-        if target.exists() and target.samefile(source):
+        if presence.exists(target) and target.samefile(source):
             return
         temporary = target.with_name(target.name + TEMPORARY_SUFFIX)
         temporary.unlink(missing_ok=True)

@@ -20,6 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.outer_registry import MissingOptimizerError
 from decoupled_diloco.recipes import LONG_INTERVAL, has_short_interval
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.run_identity import inherited_tokens, parent_of
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.store.base import RunDescription
@@ -125,7 +126,7 @@ def check_settings(store: Path, settings: RunSettings, tape_dir: Path | None = N
         if settings.num_learners < num_shards:
             conflicts = [f"num_learners = {num_shards} or more, not {settings.num_learners}"]
     # A branch has no settings file until its first start, at which it may choose other data.
-    if conflicts and (parent_of(description) is None or (store / _FILE).exists()):
+    if conflicts and (parent_of(description) is None or presence.exists(store / _FILE)):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {settings.run_id!r} has {'; '.join(conflicts)}. With a different value, samples "
@@ -194,7 +195,7 @@ def _decode(data: bytes, path: Path) -> dict[str, Any]:
 
 
 def _has_records(paths: StorePaths) -> bool:
-    return paths.directory.is_dir() and bool(paths.records())
+    return presence.is_dir(paths.directory) and bool(paths.records())
 
 
 def newest_record(paths: StorePaths) -> RoundRecord | None:

@@ -11,6 +11,7 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
+from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.files import fsync_path
 from synchronizer_server.tape.frames import PREAMBLE, SUFFIX, Framer
 
@@ -130,7 +131,9 @@ class TapeWriter:
         if volume := shutil.disk_usage(self._folder).total:
             self._max_bytes = min(self._max_bytes, volume // _VOLUME_SHARE)
         self._make_room()
-        while (path := self._folder / f"{self._term:010d}-{self._number:08d}{SUFFIX}").exists():
+        while presence.exists(
+            path := self._folder / f"{self._term:010d}-{self._number:08d}{SUFFIX}"
+        ):
             self._number += 1
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
         self._framer, self._size, self._number = Framer(), 0, self._number + 1

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.storage import presence
 from learner_client.train.sources.formats import SHARD_SUFFIXES
 from learner_client.train.sources.names import is_documentation
 from learner_client.train.sources.retries import is_passing, retried
@@ -71,29 +72,31 @@ def expand(source: str) -> Expansion:
 
 def _expand_path(source: str) -> Expansion:
     path = Path(source).expanduser()
-    if path.is_dir():
+    if presence.is_dir(path):
         paths = list(_walk(path, set()))
-    elif path.exists():
+    elif presence.exists(path):
         paths = [path]
     else:
         paths = sorted(map(Path, glob.glob(str(path), recursive=True)))
-    files = [DataFile.local(str(x)) for x in paths if x.is_file()]
-    skipped = {} if "**" in source else {str(x): _MATCHED_FOLDER for x in paths if x.is_dir()}
-    for name in (str(x) for x in paths if not x.exists()):
+    files = [DataFile.local(str(x)) for x in paths if presence.is_file(x)]
+    skipped = (
+        {} if "**" in source else {str(x): _MATCHED_FOLDER for x in paths if presence.is_dir(x)}
+    )
+    for name in (str(x) for x in paths if not presence.exists(x)):
         # The hub's cache consists of links, which break when a snapshot is copied without them.
         if DataFile(name, name, 0).suffix in SHARD_SUFFIXES:
             raise IncompleteFileError(name, "it is a broken link", "restore or remove it")
         skipped[name] = "a broken link"
-    return Expansion(files, str(path) if path.is_dir() else None, skipped)
+    return Expansion(files, str(path) if presence.is_dir(path) else None, skipped)
 
 
 def _walk(folder: Path, visited: set[Path]) -> Iterator[Path]:
     """Yields the files of a folder before those of its subfolders, and follows links."""
     visited.add(folder.resolve())
     entries = sorted(x for x in folder.iterdir() if not x.name.startswith("."))
-    yield from (x for x in entries if not x.is_dir())
+    yield from (x for x in entries if not presence.is_dir(x))
     for entry in entries:
-        if entry.is_dir() and entry.resolve() not in visited:
+        if presence.is_dir(entry) and entry.resolve() not in visited:
             yield from _walk(entry, visited)
 
 
