@@ -135,7 +135,7 @@ def start_example(fleet: Isolated, folder: Path, num_files: int):
     """Runs the example as a container does. It starts a Ray of its own."""
     (folder / "text").mkdir()
     text_files(folder / "text", num_files)
-    run = "--num-learners=2", "--quorum=1", "--total-global-steps=150"
+    run = "--num-learners=2", "--quorum=1", "--startup-wait-s=1", "--total-global-steps=150"
     fleet.beside("hub", "diloco-synchronizer", "serve", f"--address={HUB}", "--store=store", *run)
     command = f"python {EXAMPLES / 'ray_train.py'} text"
     site = f"--address={HUB}", "--learner-id=a", "--run-dir=run", "--checkpoints=kept"
