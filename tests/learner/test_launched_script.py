@@ -108,6 +108,7 @@ if sys.argv[1] == "own handler":
     signal.signal(signal.SIGTERM, lambda *_: handled.append(True))
 with Learner(torch.nn.GRU(2, 2)) as learner:
     if sys.argv[1] == "forks":
+        multiprocessing.set_start_method("fork", force=True)
         started = multiprocessing.Event()
         child = multiprocessing.Process(target=lambda: (started.set(), time.sleep(100)))
         child.start()
