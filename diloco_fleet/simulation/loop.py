@@ -171,7 +171,10 @@ class Scheduler:
 
     def _on_generator_dropped(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Closes an abandoned generator in a task of its process, as asyncio does."""
-        self._generator_loops.pop(id(generator)).create_task(generator.aclose())
+        loop = self._generator_loops.pop(id(generator))
+        # After `close`, the task would never start, which Python 3.13 and later warn about.
+        if not self.is_closed or self._running is not None:
+            loop.create_task(generator.aclose())
 
 
 class _Task(asyncio.Task[Any]):
