@@ -16,7 +16,7 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     if data.mode == "leases":
         lines.append(
             f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
-            f"lease, {data.num_merged:,} merged, {data.num_returned:,} given back"
+            f"lease, {data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
         )
     num_fragments = max(len(status.versions), 1)
     known = [x for x in status.learners if x.tokens_processed]

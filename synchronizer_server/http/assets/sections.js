@@ -360,7 +360,7 @@ function showData(_, status) {
       ["epoch", count(data.epoch)],
       ["samples free", count(data.num_free)],
       ["leased", count(data.num_leased)],
-      ["merged", count(data.num_merged)],
+      ["merged or skipped", count(data.num_merged)],
       ["reclaimed", count(data.num_returned)],
     );
   }

@@ -382,7 +382,8 @@ def test_leased_data_and_the_tokens_of_every_learner_are_shown():
     first.tokens_processed, first.tokens_merged = 61_440, 100_000
     first.data_position, first.data_stop = 52, 64
     text = shown_text(seen)
-    assert "data: epoch 3, 8 samples free, 96 on lease, 6,600 merged, 40 given back" in text
+    data = "data: epoch 3, 8 samples free, 96 on lease, 6,600 merged or skipped, 40 given back"
+    assert data in text
     assert "learner-0 61,440 / 50,000 (sample 52, lease to 64)" in text
     for i in range(20):
         seen.learners.add(learner_id=f"x{i}", tokens_processed=1)
