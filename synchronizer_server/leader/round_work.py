@@ -140,7 +140,7 @@ class RoundWork:
             return frozen
         if not self._has_warned:
             logger.warning(
-                "frozen layers may move, because a synchronizer shard is too old; upgrade it"
+                "frozen layers may move, as a synchronizer shard is too old; upgrade the shards"
             )
         self._has_warned = True
         return []
