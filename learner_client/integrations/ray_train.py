@@ -131,6 +131,9 @@ def _open_endings() -> Iterator[Queue]:
         yield endings
     finally:
         endings.shutdown(force=True)
+        if termination.is_requested():
+            # The process will end by its signal, and so without Ray's hook that stops a local Ray.
+            ray.shutdown()
 
 
 @contextlib.contextmanager

@@ -33,7 +33,7 @@ class Marks(torch.nn.Module):
 
 def read(file):
     """Several blocks, whose tasks may end in any order."""
-    return ray.data.read_parquet(file).repartition(3).map_batches(lambda x: x, batch_size=None)
+    return ray.data.read_text(file).repartition(3).map(lambda row: {"id": int(row["text"])})
 
 
 def train():
@@ -48,7 +48,7 @@ def train():
         steps = int(next(iter(optimizer.state.values()))["step"])
         start = {"pid": os.getpid(), "shard": island.shard, "optimizer_steps": steps}
         log.write(json.dumps(start) + "\n")
-        data = ShardedDataset(sorted(FOLDER.glob("*.parquet")), read, island, batch_size=2)
+        data = ShardedDataset(sorted(FOLDER.glob("*.txt")), read, island, batch_size=2)
         for batch in island.batches(data):
             model(island.shard, generation, batch["id"]).backward()
             optimizer.step()

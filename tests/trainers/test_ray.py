@@ -9,13 +9,12 @@ import signal
 import tempfile
 from pathlib import Path
 
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from benchmarks.harness.journals import read_lines
+from benchmarks.harness.polling import wait_for
 from decoupled_diloco.errors import EXIT_USAGE
 from examples.common import text_files
 from learner_client import load_training_state
@@ -25,12 +24,12 @@ from tests.trainers.launched import EXAMPLES
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 HEAD, HUB = "127.0.0.1:6379", "127.0.0.1:7000"
-FILE_ROWS, NUM_SAMPLES, SYNC_INTERVAL = 101, 128 * 101, 8
+FILE_ROWS, NUM_SAMPLES, SYNC_INTERVAL, OVERLAP = 101, 128 * 101, 8, 2
 MARKING_RUN = (
     "--learners=2", "--quorum=1", "--global-steps=0", "--pace=0.2", "--recipe=fast",
     "--outer-optimizer=sgd", "--merge=average", "--codec-up=fp32", "--codec-down=fp32",
     "--num-fragments=4", f"--sync-interval={SYNC_INTERVAL}", "--recover=checkpoint",
-    "--checkpoint-every-s=3",
+    "--checkpoint-every-s=3", f"--overlap={OVERLAP}",
 )  # fmt: skip
 
 
@@ -45,8 +44,11 @@ def fleet(tmp_path, monkeypatch):
             RAY_TMPDIR=stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)),
             HOME=str(tmp_path),
             RAY_USAGE_STATS_ENABLED="0",
-            RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # Nodes then take the loopback address.
             RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S="20",
+            # With so few CPUs, Ray would keep ending one site's idle workers to start the other's.
+            RAY_idle_worker_killing_time_threshold_ms="900000",
+            RAY_num_workers_soft_limit="16",
+            RAY_DATA_DISABLE_PROGRESS_BARS="1",
             GLOO_SOCKET_IFNAME="lo",
         )
         fleet.assert_runs_the_wheel()
@@ -91,8 +93,8 @@ def assert_whole_files(samples: list[int]) -> None:
 
 def test_each_sample_is_in_the_model_once_after_a_kill_a_preemption_and_a_stop(fleet, tmp_path):
     for first in range(0, NUM_SAMPLES, FILE_ROWS):
-        table = pa.table({"id": range(first, first + FILE_ROWS)})
-        pq.write_table(table, tmp_path / f"{first:05}.parquet")
+        lines = map(str, range(first, first + FILE_ROWS))
+        (tmp_path / f"{first:05}.txt").write_text("\n".join(lines))
     fleet.call("ray", "get-auth-token", "--generate")  # It goes into the HOME of this test.
     start_node(fleet, "head", "learner-0", "--head", "--num-cpus=2", "--include-dashboard=false")
     spot = start_node(fleet, "spot", "learner-1", f"--address={HEAD}", "--num-cpus=0")
@@ -122,8 +124,10 @@ def test_each_sample_is_in_the_model_once_after_a_kill_a_preemption_and_a_stop(f
     assert marks.sum((1, 2)).max() == 1, "no two sites or generations have merged one sample"
     for each in (steady, killed, preempted, last):
         own = marks[:, each.start()["shard"], each.number]
+        # Rounds that began without a returning site overwrite its steps until they have arrived.
+        first = 2 * (1 + OVERLAP) if each.number else 0
         for rank in (0, 1):  # The work of the last syncs may end with its process.
-            assert own[:, each.samples(rank)[: -2 * 2 * SYNC_INTERVAL]].all()
+            assert own[:, each.samples(rank)[first : -2 * 2 * SYNC_INTERVAL]].all()
     for rank in (0, 1):
         assert_whole_files(steady.samples(rank))
     # The kill may come between a step and its report. No push holds that step, so it is repeated.
@@ -131,11 +135,12 @@ def test_each_sample_is_in_the_model_once_after_a_kill_a_preemption_and_a_stop(f
     assert_whole_files((before[:-2] if before[-2:] == after[:2] else before) + after)
 
 
-def start_example(fleet: Isolated, folder: Path, num_files: int):
+def start_example(fleet: Isolated, folder: Path, num_files: int, num_rounds: int = 150):
     """Runs the example as a container does. It starts a Ray of its own."""
     (folder / "text").mkdir()
     text_files(folder / "text", num_files)
-    run = "--num-learners=2", "--quorum=1", "--startup-wait-s=1", "--total-global-steps=150"
+    length = f"--total-global-steps={num_rounds}"
+    run = "--num-learners=2", "--quorum=1", "--startup-wait-s=1", length
     fleet.beside("hub", "diloco-synchronizer", "serve", f"--address={HUB}", "--store=store", *run)
     command = f"python {EXAMPLES / 'ray_train.py'} text"
     site = f"--address={HUB}", "--learner-id=a", "--run-dir=run", "--checkpoints=kept"
@@ -151,6 +156,14 @@ def test_the_example_learns_and_reports_the_final_model_to_ray(fleet, tmp_path):
     [reported] = tmp_path.glob("ray_results/a/*/model.safetensors")
     exported = load_file(tmp_path / "model/model.safetensors")
     torch.testing.assert_close(load_file(reported), exported, rtol=0, atol=0)
+
+
+def test_a_stopped_site_saves_and_leaves_no_process_of_its_own_ray(fleet, tmp_path):
+    with start_example(fleet, tmp_path, num_files=4, num_rounds=100_000) as site:
+        site.wait_until(lambda: fleet.lines("a", "step"), "a step")
+        site.stop()
+    assert (tmp_path / "kept/a.safetensors").exists()
+    wait_for(lambda: len(fleet.pids()) == 1, "the end of all processes but the synchronizer")
 
 
 def test_a_mistake_ends_the_site_although_restarts_are_left(fleet, tmp_path):
