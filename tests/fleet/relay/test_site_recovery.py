@@ -49,8 +49,9 @@ async def recovery(path):
         while not (await asyncio.wait([joining], timeout=0.05))[0]:
             for learner in learners:  # A donor copies its state between two steps.
                 learner.step(num_tokens=8)
-        got = momenta(joining.result())
-        donated = fleet.site.bytes_up - sum(totals.bytes_up[f"east-{i}"] for i in range(2))
+        got, sent = momenta(joining.result()), fleet.site.bytes_up
+        await asyncio.sleep(0)  # A push counts for its learner one turn later than for its site.
+        donated = sent - sum(totals.bytes_up[f"east-{i}"] for i in range(2))
         return [k for k, x in donors.items() if torch.equal(momenta(x), got)], donated / got.nbytes
 
 
