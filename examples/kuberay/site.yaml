@@ -1,4 +1,4 @@
-# One island as a RayJob: examples/ray_train.py on two nodes of eight GPUs.
+# One island as a RayJob of KubeRay 1.6: examples/ray_train.py on two nodes of eight GPUs.
 #
 # The image needs that script, this package with the extra `ray`, `ray[default]`, and wget for
 # KubeRay's probes. `diloco certs secrets --learners a` prints the Secret. The claim `shared` must be

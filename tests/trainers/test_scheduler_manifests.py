@@ -23,7 +23,10 @@ NOTICE_S = 6
 
 
 class Fields(pydantic.BaseModel, extra="forbid", strict=True, alias_generator=to_camel):
-    """KubeRay has no package with its schema, so these restate the parts of ray.io/v1 in use."""
+    """KubeRay has no package with its schema, so these restate the parts of ray.io/v1 in use.
+
+    They follow the API reference of KubeRay 1.6.2, which is generated like its CRD.
+    """
 
 
 class HeadGroup(Fields):
@@ -85,6 +88,7 @@ def test_the_ray_job_is_valid_and_its_nodes_outlast_a_save():
     [workers] = cluster.worker_group_specs
     for group in (cluster.head_group_spec, workers):
         assert_valid("v1", "Pod", group.template)
+    assert 0 <= workers.min_replicas <= workers.replicas <= workers.max_replicas
     assert cluster.ray_version == importlib.metadata.version("ray")
     variables, pod = yaml.safe_load(job.runtime_env)["env_vars"], workers.template["spec"]
     drain_s = int(variables_of(pod["containers"][0])["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])

@@ -12,7 +12,6 @@ import safetensors.numpy
 import safetensors.torch
 
 from decoupled_diloco.v1.synchronizer_pb2 import LoaderRecord
-from learner_client import load_training_state
 from learner_client.data.record import Note, Record
 from learner_client.sync.loader_notes import notes_from
 from synchronizer_server.store.positions import Positions
@@ -32,6 +31,7 @@ from tests.support.deploy.readme_image import (
     build_readme_image,
     build_trainer_image,
 )
+from tests.support.deploy.restarts import assert_kept_optimizer_state
 from tests.support.fleet.island_script import ISLAND, ISLAND_SHAPES
 from tests.support.fleet.view import read_lines
 
@@ -47,16 +47,6 @@ def wait_for_a_good_end(fleet: ComposeFleet) -> None:
     ending = [*fleet.containers("learner"), fleet.container("evaluator")]
     wait_for(lambda: all(health(x) == "exited" for x in ending), "the run has ended")
     assert {(x["State"]["ExitCode"], x["RestartCount"]) for x in map(inspect, ending)} == {(0, 0)}
-
-
-def assert_kept_optimizer_state(journal: Path, checkpoint: Path) -> None:
-    """The learner's last optimizer has taken more steps than its last process."""
-    lines = read_lines(journal)
-    _, restart = (index for index, x in enumerate(lines) if x["kind"] == "recovered")
-    assert lines[restart]["source"] in {"checkpoint", "peer"}
-    inner = load_training_state(checkpoint).inner
-    [num_steps] = {int(value) for name, value in inner.items() if name.endswith("step")}
-    assert num_steps > sum(x["kind"] == "step" for x in lines[restart:]) > 0
 
 
 def assert_stored_positions(fleet: ComposeFleet, folder: Path, *, is_same_data: bool) -> None:
@@ -180,13 +170,18 @@ ENGINES = {
         ("examples/deepspeed_zero.py", "examples/common.py"),
         ("head.weight", (256, 64)),
     ),
+    "huggingface": (
+        "env --chdir=/var/lib/diloco/run torchrun --nproc-per-node=2 /app/train.py",
+        ("examples/accelerate_loop.py", "examples/common.py"),
+        ("head.weight", (256, 64)),
+    ),
     "megatron": (
         "torchrun --nproc-per-node=2 /app/megatron_on_cpu.py /app/train.py /app/LICENSE --tensor 2",
         ("examples/megatron_gpt.py", "tests/trainers/megatron_on_cpu.py", "LICENSE"),
         ("embedding.word_embeddings.weight", (256, 32)),
     ),
 }
-"""By extra: the command, the script with the files that it needs, and a tensor that is sharded."""
+"""By extra: the command, the script with the files that it needs, and a tensor of its model."""
 
 
 @pytest.mark.release
