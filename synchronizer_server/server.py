@@ -355,7 +355,7 @@ class Server:
             loop.add_signal_handler(number, self._stopping.set)
         works = (
             self._fail_health_on_stop(ports),
-            _answer_during_load(ports, resources),
+            _answer_during_load(ports, page, resources),
             delay.run(),
             scrubber.run(),
         )
@@ -417,14 +417,16 @@ class Server:
         )
 
 
-async def _answer_during_load(ports: Ports, resources: Resources) -> None:
-    """Opens the ports during a long load, so that joining learners see it advance.
+async def _answer_during_load(ports: Ports, page: StatusPage | None, resources: Resources) -> None:
+    """Opens the ports during a long load, so that neither learners nor a startup probe give up.
 
     After a short one, a synchronizer without peers serves the calls that have waited at its port.
     """
     while not resources.num_loaded():  # noqa: ASYNC110 - the delay is the purpose
         await asyncio.sleep(_LONG_LOAD_S)
     await ports.start(is_ready=False)
+    if page is not None:
+        await page.start()
 
 
 async def serve_shard(settings: ServerSettings) -> int:

@@ -12,6 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import Address, is_local_name, is_loopback
 from synchronizer_server.http.feed import GZIP_HEADER, Feed, Throttled, pack
 
@@ -142,12 +143,14 @@ class Pages:
         except (web.HTTPException, ConnectionError):
             raise
         except Exception as error:
+            if _is_starting(error):
+                raise web.HTTPServiceUnavailable(text=str(error)) from error
             self._failed(error)
             raise web.HTTPInternalServerError(text="see the synchronizer's log") from error
 
     def _failed(self, error: Exception) -> None:
         """Logs an internal error, unless it repeats the previous one."""
-        if self._failure != repr(error):
+        if self._failure != repr(error) and not _is_starting(error):
             self._failure = repr(error)
             logger.error("the status page failed to answer a request", exc_info=error)
 
@@ -218,6 +221,11 @@ class Pages:
                 if request.transport is not None:
                     request.transport.abort()
                 return
+
+
+def _is_starting(error: Exception) -> bool:
+    """A synchronizer without peers has no status until it has loaded its store."""
+    return isinstance(error, DilocoError) and error.reason is Reason.STARTING
 
 
 def _asset(body: bytes, content_type: str) -> Handler:

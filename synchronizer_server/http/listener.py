@@ -71,6 +71,7 @@ class StatusPage:
         )
         self._runner = web.AppRunner(self.pages.application(), shutdown_timeout=_STOP_S)
         self._server: asyncio.Server | None = None
+        self._starting = asyncio.Lock()
         self._open: dict[web.RequestHandler, asyncio.TimerHandle | None] = {}
         """Open connections, oldest first, with their deadlines. Event streams have none."""
 
@@ -85,10 +86,13 @@ class StatusPage:
         return len(self._open)
 
     async def start(self) -> None:
-        """Starts serving. Call it only once."""
-        await self._runner.setup()
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(self._connected, sock=self._socket)
+        """Starts serving, unless it does already."""
+        async with self._starting:
+            if self._server is not None:
+                return
+            await self._runner.setup()
+            loop = asyncio.get_running_loop()
+            self._server = await loop.create_server(self._connected, sock=self._socket)
         logger.info("status page at %s", self.url)
 
     async def stop(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import threading
 
+import aiohttp
 import pytest
 
 from benchmarks.harness.polling import until
@@ -96,3 +97,26 @@ async def test_a_loading_synchronizer_is_not_healthy_and_has_no_status(tmp_path,
         reads.release(100)
         await hub.serves()
         await asyncio.to_thread(check_serving, hub.address, timeout_s=PATIENCE_S)
+
+
+async def test_a_loading_synchronizer_passes_its_startup_probe_but_is_not_ready(
+    tmp_path, monkeypatch
+):
+    address = f"127.0.0.1:{free_ports(0)[0]}"
+    patience = aiohttp.ClientTimeout(PATIENCE_S)
+    async with (
+        loading(tmp_path, monkeypatch, 1, http_address=address) as (hub, reads),
+        aiohttp.ClientSession(f"http://{address}", timeout=patience) as client,
+    ):
+
+        async def status_of(path):
+            async with client.get(path) as response:
+                return response.status
+
+        reads.release()
+        await until(lambda: hub.server.node)
+        expected = {"/healthz": 200, "/readyz": 503, "/metrics": 503, "/status.json": 503}
+        assert {path: await status_of(path) for path in expected} == expected
+        reads.release(100)
+        await hub.serves()
+        assert {await status_of(path) for path in expected} == {200}
