@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -36,6 +35,7 @@ from learner_client.launcher.environment import EXIT_S, command_variables, setti
 from learner_client.launcher.machines import Machines
 from learner_client.launcher.old_island import wait_for_old_island
 from learner_client.launcher.output import failure_in, spans_machines
+from learner_client.launcher.stop_signals import StopSignals
 from learner_client.launcher.verdict import judge
 
 logger = logging.getLogger(__name__)
@@ -113,22 +113,15 @@ def _supervise(
 
     The code is None if the process was ended because another machine of its island had failed.
     """
-
-    def forward(number: int, _frame: object) -> None:
-        stopped.set()
-        if sys.platform == "linux":
-            adopt_orphans()
-        process.send_signal(number)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, forward)
+    signals = StopSignals(process, stopped)
     lines: deque[bytes] = deque(maxlen=_KEPT_LINES)
     copier = threading.Thread(target=_copy, args=(process.stderr, lines), daemon=True)
     copier.start()
     # It gets no signal before the timeout, which would end a script that is saving its state.
     grace_s = stop_timeout_s + EXIT_S
     while (code := process.poll()) is None and time.monotonic() < machines.failed_at + grace_s:
-        machines.poll()
+        signals.pause()
+        machines.poll(0.0)
     if code is None:
         logger.error(
             "the command still runs %g s after another machine's failure, and is ended; if it "
