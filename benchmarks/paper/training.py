@@ -187,7 +187,7 @@ class _Shipped:
         return ShippedTrainer(setup)
 
     def model_of(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> SmallModel | Model:
-        setup = _setup(trial, self.corpus, trial.steps, self.start)
+        setup = _setup(trial.with_run(num_learners=1), self.corpus, trial.steps, self.start)
         model = SmallModel(trial.seed) if trial.model == "mlp" else setup.build_model()
         parameters = ModuleParameters(model)
         for fragment, vector in zip(layout.fragments, vectors, strict=True):
