@@ -464,7 +464,7 @@ class TapeNote(_message.Message):
     DETAIL_FIELD_NUMBER: _builtins.int
     NUMBERS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """A stable code; docs/tapes.md lists them."""
+    """A stable code for the kind of decision."""
     learner_id: _builtins.str
     """The learner concerned, if one is."""
     incarnation: _builtins.str

@@ -155,7 +155,7 @@ class Snapshots:
         for learner_id, incarnation in list(pending.recorded.items()):
             if self._has_given_back(learner_id, incarnation):
                 del pending.recorded[learner_id]
-                pending.left_out[learner_id] = "its data was reclaimed before the snapshot ended"
+                pending.left_out[learner_id] = "it lost its data leases before the snapshot ended"
         if pending.awaited:
             return
         if not pending.recorded and not self._state.rules.snapshots_need_no_learner:
