@@ -1,41 +1,44 @@
 """Runs a user's script for an hour under random faults, beside an undisturbed twin.
 
-Each fleet is a `diloco run` with two unequal sites and their relays, two shards, a standby and
-snapshots.
+Each fleet is a `diloco run` with two unequal sites and their relays, two shards, a standby,
+snapshots and an evaluator, under the default recipe.
 """
 
 from __future__ import annotations
 
 import json
+import shlex
 import signal
 import sys
 import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 import click
-import torch
 
 from benchmarks.harness.process import DILOCO, Process, check_running, start_run, wait_while_running
 from benchmarks.proofs.storm import excess, is_within, loss_at, loss_by_tokens
 from benchmarks.soak import train, usage
 from benchmarks.soak.faults import scenario_text
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.storage.curve_files import decode_curves
+from decoupled_diloco.storage.store_format import CURVES_FILE
+from decoupled_diloco.values.curves import Curve
 from diloco_fleet.report.records import Evaluation, last_round, read_metrics
 from diloco_fleet.report.text import markdown_table
 from diloco_fleet.run_files import RunFiles, read_fleet
-from learner_client import load_published
 
 FLAGS: Final = (
-    *("--learners=3", "--sites=2", "--standby", "--shards=2", "--snapshot-every=50"),
-    *("--num-fragments=4", "--sync-interval=16", "--strategy=balanced", "--device=cpu"),
-    *("--global-steps=0", "--pace=0.3", "--outer-optimizer=isoloco-wide"),
+    *("--learners=3", "--sites=2", "--standby", "--shards=2", "--snapshot-every=100"),
+    *("--device=cpu", "--global-steps=0", "--pace=0.6"),
 )
 _SAMPLE_S: Final = 5.0
-_SAMPLES_PER_EVALUATION: Final = 4
+_SCRIPT: Final = (sys.executable, train.__file__)
+_MAX_GAP_SHARE: Final = 0.1
+"""The largest part of a run that may lack an evaluation."""
 
 
 class Fleet:
@@ -43,32 +46,31 @@ class Fleet:
 
     def __init__(self, stack: ExitStack, root: Path) -> None:
         self.name, self.files = root.name, RunFiles(root)
-        self.process = start_run(stack, root, *FLAGS, "--", sys.executable, train.__file__)
+        evaluator = f"--evaluate-command={shlex.join(_SCRIPT)} evaluate"
+        self.process = start_run(stack, root, *FLAGS, evaluator, "--", *_SCRIPT)
         self.samples: list[usage.Usage] = []
-        self._evaluations: list[Evaluation] = []
-        self._model, (_, self._held_out) = train.Model(), train.read_samples()
 
     def sample(self, *, by_process: bool) -> None:
         """Measures the present usage."""
         self.samples.append(usage.measure(self.files, by_process=by_process))
         self._record({" of ".join(key): amount for key, amount in self.samples[-1].items()})
 
-    def evaluate(self) -> bool:
-        """Measures the published model's held-out loss. Returns False while no leader serves."""
-        try:
-            step = load_published(self._model, read_fleet(self.files.fleet).address, timeout_s=2)
-        except DilocoError:
-            return False
-        with torch.no_grad():
-            loss = self._model(self._held_out).item()
-        self._evaluations.append(Evaluation(time=time.time(), global_step=step, loss=loss))
-        self._record({"global_step": step, "loss": loss})
-        return True
+    def evaluations(self) -> Curve:
+        """Returns the held-out losses that the run has kept, from the store with the newest."""
+        paths = (x for index in (0, 1) for x in self.files.store_of(index).glob(f"*/{CURVES_FILE}"))
+        kept = (decode_curves(x.read_bytes()).evaluations.get("loss", ()) for x in paths)
+        return max(kept, key=lambda curve: curve[-1:])
 
     def curve(self) -> list[tuple[float, float]]:
         """Returns pairs of trained tokens, including lost ones, and the held-out loss."""
         metrics = read_metrics(self.files.metrics)
-        return loss_by_tokens(replace(metrics, evaluations=tuple(self._evaluations)))
+        times = {x.global_step: x.time for x in metrics.rounds}
+        evaluations = tuple(
+            Evaluation(time=times[x.global_step], global_step=x.global_step, loss=x.value)
+            for x in self.evaluations()
+            if x.global_step in times
+        )
+        return loss_by_tokens(replace(metrics, evaluations=evaluations))
 
     def count(self, kind: str) -> int:
         """Returns the number of events of a kind in all journals."""
@@ -89,11 +91,7 @@ def observe(disturbed: Fleet, calm: Fleet, chaos: Process) -> None:
         for fleet in fleets:
             # Restarts would hide a leak in one process, and failovers move usage between them.
             fleet.sample(by_process=fleet is calm)
-            if len(fleet.samples) % _SAMPLES_PER_EVALUATION == 1:
-                fleet.evaluate()
         time.sleep(_SAMPLE_S)
-    for fleet in fleets:
-        fleet.process.wait_until(fleet.evaluate)
 
 
 def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
@@ -111,11 +109,16 @@ def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
     chaos, num_snapshots = json.loads(result.read_text()), disturbed.count("snapshot")
     num_recovered = sum(x is not None for x in chaos["recovery_s"].values())
     num_restarts = sum(x.restarts for x in read_fleet(calm.files.fleet).processes)
+    evaluated = [x.global_step for x in disturbed.evaluations()]
+    last_step = read_metrics(disturbed.files.metrics).rounds[-1].global_step
+    gap = max(b - a for a, b in pairwise([0, *evaluated, last_step]))
+    max_gap = max(_MAX_GAP_SHARE * last_step, 3 * train.EVALUATE_EVERY)
     return {
         f"{chaos['rounds_lost']} of {chaos['rounds']} rounds were lost": chaos["rounds_lost"] == 0,
         f"the fleet recovered by itself from {num_recovered} of {len(chaos['strikes'])} faults, "
         "each in time, and no other process ended": chaos["verdict"] == "passed",
         f"it completed {num_snapshots} snapshots": num_snapshots > 0,
+        f"it kept {len(evaluated)} evaluations, at most {gap} global steps apart": gap <= max_gap,
         f"the undisturbed fleet had {num_restarts} restarts": num_restarts == 0,
         f"{growing or 'nothing'} grew by more than {usage.MAX_GROWTH - 1:.0%}": not growing,
         f"after {tokens:,.0f} tokens, the held-out loss is {losses['storm']:.4f} against "
@@ -139,7 +142,6 @@ def judge(disturbed: Fleet, calm: Fleet, result: Path) -> dict[str, bool]:
 def main(minutes: float, every_s: float, seed: int, keep: Path | None) -> None:
     """Runs the proof. Exits with 1 if a claim does not hold."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    torch.set_num_threads(1)
     print(f"{minutes:g} minutes with a fault every {every_s:g} s: diloco run {' '.join(FLAGS)}\n")
     with ExitStack() as stack:
         folder = (keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))).resolve()

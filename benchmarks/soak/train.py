@@ -1,7 +1,8 @@
 """A user's script that predicts the next byte of Python's standard library.
 
 Under `diloco run`, learner-0 becomes an FSDP2 island of two ranks, and the others are processes.
-learner-2, which is a site by itself, trains at half the speed.
+learner-2, which is a site by itself, trains at half the speed. With the argument `evaluate`, it is
+the run's evaluator.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from learner_client import Island, Learner
+from learner_client import Evaluator, Island, Learner
 
 CONTEXT: Final = 8
 BATCH: Final = 64
 """Bytes that one learner predicts per step."""
+EVALUATE_EVERY: Final = 36
 _WIDTH: Final = 544
 """A square matrix of this width exceeds one slab, so two ranks and two shards share it."""
 _HELD_OUT: Final = 4096
@@ -67,9 +69,18 @@ def train(model: nn.Module, kind: type[Learner | Island], batch: int) -> None:
             optimizer.step()
 
 
+def evaluate(model: nn.Module) -> None:
+    _, held_out = read_samples()
+    with Evaluator(model, every=EVALUATE_EVERY) as evaluator, torch.no_grad():
+        for copy in evaluator:
+            copy.record(loss=model(held_out))
+
+
 def main() -> None:
     torch.manual_seed(0)
-    if "RANK" in os.environ:
+    if sys.argv[1:] == ["evaluate"]:
+        evaluate(Model())
+    elif "RANK" in os.environ:
         from torch.distributed.fsdp import fully_shard  # noqa: PLC0415 - slow to import
 
         dist.init_process_group("gloo")

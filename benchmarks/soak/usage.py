@@ -6,6 +6,7 @@ import os
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final, TypeVar
 
 from benchmarks.cost.counters import resident_memory
@@ -18,6 +19,8 @@ Usage = Mapping[tuple[str, str], float]
 """An amount, by the resource and its holder."""
 
 MAX_GROWTH: Final = 1.1
+_FOLDER: Final = "folder, MB"
+"""Shows where the disk space is. Only the total is judged, because logs grow up to their limits."""
 
 
 def measure(files: RunFiles, *, by_process: bool) -> Usage:
@@ -26,8 +29,8 @@ def measure(files: RunFiles, *, by_process: bool) -> Usage:
     holders = {"fleet": [fleet.pid, *descendants(fleet.pid)], "diloco run": [fleet.pid]}
     if by_process:
         holders |= {x.name: [x.pid, *descendants(x.pid)] for x in fleet.processes if x.pid}
-    paths = (f"{folder}/{name}" for folder, _, names in os.walk(files.root) for name in names)
-    usage = {("disk, MB", "fleet"): _total(os.path.getsize, paths) / 1e6}
+    usage = {("disk, MB", "fleet"): _megabytes(files.root)}
+    usage |= {(_FOLDER, x.name): _megabytes(x) for x in files.root.iterdir() if x.is_dir()}
     for name, pids in holders.items():
         usage["memory, MB", name] = _total(resident_memory, pids) / 1e6
         usage["descriptors", name] = _total(lambda x: len(os.listdir(f"/proc/{x}/fd")), pids)
@@ -47,7 +50,13 @@ def levels(samples: Sequence[Usage]) -> dict[tuple[str, str], tuple[float, float
 
 def growing(samples: Sequence[Usage]) -> list[tuple[str, str]]:
     """Returns the amounts whose level rises by more than `MAX_GROWTH` in the second half."""
-    return [key for key, (third, fourth) in levels(samples).items() if fourth > MAX_GROWTH * third]
+    judged = {key: level for key, level in levels(samples).items() if key[0] != _FOLDER}
+    return [key for key, (third, fourth) in judged.items() if fourth > MAX_GROWTH * third]
+
+
+def _megabytes(root: Path) -> float:
+    paths = (f"{folder}/{name}" for folder, _, names in os.walk(root) for name in names)
+    return _total(os.path.getsize, paths) / 1e6
 
 
 def _total(amount: Callable[[T], int], items: Iterable[T]) -> float:
