@@ -126,15 +126,22 @@ def main(steps: int, step_s: float) -> None:
     for kind, ranks in RANKS.items():
         with contextlib.ExitStack() as stack:
             fleet = DeviceFleet(stack)
-            hub = fleet.serve(num_learners=2, quorum=1, startup_wait_s=0, sync_interval=FRAGMENTS)
+            hub = fleet.serve(
+                num_learners=2,
+                quorum=1,
+                startup_wait_s=0,
+                recipe="fast",
+                num_fragments=FRAGMENTS,
+                sync_interval=FRAGMENTS,
+            )
             each = [
                 costs(*x) for x in fleet.run(compare, kind, hub.address, steps, step_s, ranks=ranks)
             ]
         columns[kind] = {name: max(x[name] for x in each) for name in each[0]}
     rows = [[k, *(f"{round(x[k], 3):.4g}" for x in columns.values())] for k in columns["single"]]
     markdown = (
-        f"A simulated device; H = P = {FRAGMENTS}, {steps} steps, the highest figure of any rank."
-        f"\n\n{markdown_table(['', *columns], rows)}"
+        f"A simulated device; recipe `fast` with H = P = {FRAGMENTS}, {steps} steps, the highest "
+        f"figure of any rank.\n\n{markdown_table(['', *columns], rows)}"
     )
     times = {kind: [x["Time against the plain loop"]] for kind, x in columns.items()}
     publish("device", columns, markdown, bars("time against the plain loop", times), kind="bench")

@@ -40,11 +40,13 @@ Repeats = Sequence[Sequence[Figures]]
 """The figures of each rank in each repeat."""
 
 
-def start_hub(stack: ExitStack, folder: Path, system: str, programs: Path) -> tuple[Process, str]:
+def start_hub(
+    stack: ExitStack, folder: Path, system: str, programs: Path, recipe: str
+) -> tuple[Process, str]:
     """Starts the synchronizer or torchft's lighthouse; returns it with its address."""
     if system != TORCHFT:
         flags = "--codec-up=int4", "--codec-down=int4", "--total-global-steps=0"
-        server = Synchronizer(stack, folder, 1, *flags)
+        server = Synchronizer(stack, folder, 1, f"--recipe={recipe}", *flags)
         stack.callback(server.kill)  # It would wait for the island to leave.
         return server, server.address
     address = f"127.0.0.1:{free_ports(0)[0]}"
@@ -53,14 +55,20 @@ def start_hub(stack: ExitStack, folder: Path, system: str, programs: Path) -> tu
 
 
 def measure(
-    system: str, num_ranks: int, millions: float, environments: Path, step_s: float | None = None
+    system: str,
+    num_ranks: int,
+    millions: float,
+    environments: Path,
+    step_s: float | None = None,
+    *,
+    recipe: str = "classic",
 ) -> list[Figures]:
     """Runs one island beside its hub; returns the figures of each rank."""
     step_s = step_s or max(millions * _STEP_S_PER_MILLION, _MIN_STEP_S)
     programs = environments / system / "bin"
     python = str({OURS: sys.executable, ZERO: _ZERO_PYTHON}.get(system, programs / "python"))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        hub, address = start_hub(stack, Path(name), system, programs)
+        hub, address = start_hub(stack, Path(name), system, programs, recipe)
         ranks = []
         for rank, variables in enumerate(rank_variables(num_ranks)):
             stem = Path(name, f"rank-{rank}")

@@ -23,7 +23,7 @@ from diloco_fleet.chaos.network.proxy import Proxies
 from diloco_fleet.report.text import markdown_table
 from learner_client import Learner
 
-FRAGMENTS: Final = 24
+MATRICES: Final = 96
 TURNS: Final = 3
 WARM_UP_STEPS: Final = 2
 FAST, SLOW, DOWN = "loopback", "100 Mbit/s, 100 ms round trip", "synchronizer down"
@@ -70,7 +70,7 @@ class Loop:
 def measure(server: Synchronizer, millions: float, steps: int, step_s: float) -> dict[str, Seen]:
     """The two links in turns; then kills the synchronizer."""
     seen = {name: Seen() for name in (FAST, SLOW, DOWN)}
-    model = StandIn(millions, 4 * FRAGMENTS)
+    model = StandIn(millions, MATRICES)
     with Proxies() as proxies:
         link = proxies.link("learner", target=server.address)
         with Learner(model, address=link.address, learner_id="learner") as learner:
@@ -89,14 +89,15 @@ def measure(server: Synchronizer, millions: float, steps: int, step_s: float) ->
 
 @click.command(help=__doc__)
 @click.option("--millions", type=click.FloatRange(0.1), default=30.0, help="Parameters.")
-@click.option("--steps", type=click.IntRange(1), default=FRAGMENTS, help="Steps in a turn.")
+@click.option("--steps", type=click.IntRange(1), default=24, help="Steps in a turn.")
 @click.option("--step-s", type=click.FloatRange(0.01), default=0.5, help="Seconds of a step.")
-def main(millions: float, steps: int, step_s: float) -> None:
+@click.option("--recipe", type=click.Choice(["fast", "classic"]), default="fast")
+def main(millions: float, steps: int, step_s: float, recipe: str) -> None:
     """Measures and publishes."""
     tune_allocator()
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        flags = ("--num-fragments", str(FRAGMENTS), "--sync-interval", str(FRAGMENTS))
-        seen = measure(Synchronizer(stack, Path(folder), 1, *flags), millions, steps, step_s)
+        server = Synchronizer(stack, Path(folder), 1, f"--recipe={recipe}")
+        seen = measure(server, millions, steps, step_s)
     rows = [
         [
             name,
@@ -106,10 +107,10 @@ def main(millions: float, steps: int, step_s: float) -> None:
         for name, x in seen.items()
     ]
     shares = {name: x.per_cent for name, x in seen.items()}
-    ranks = island.measure(island.OURS, 2, millions, Path(), step_s)
+    ranks = island.measure(island.OURS, 2, millions, Path(), step_s, recipe=recipe)
     in_island = max(x["per_cent"] for x in ranks)
     parts = [
-        f"{millions:g}M parameters, H = P = {FRAGMENTS}, {TURNS} x {steps} steps of {step_s:g} s.",
+        f"{millions:g}M parameters, recipe `{recipe}`, {TURNS} x {steps} steps of {step_s:g} s.",
         markdown_table(["", "median call, ms", "p99, ms", "updates per step"], rows),
         figures_table({f"% of the loop: {name}": x for name, x in shares.items()}),
         f"An FSDP2 island of two ranks spends {in_island:.2f} % of its loop in `step`.",
