@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 import urllib.request
-from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.harness.process import Process
+from benchmarks.harness.process import SYNCHRONIZER, Process
 from diloco_fleet.local.plan import free_ports
 
 Values = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -41,7 +39,6 @@ class Synchronizer(Process):
         learners: planned learners.
         flags: further flags of ``serve``. The recipe is classic unless they give another.
         port: to listen on; 0 for any.
-        program: the module that is run, and its arguments before ``serve``.
     """
 
     def __init__(
@@ -51,13 +48,12 @@ class Synchronizer(Process):
         learners: int,
         *flags: str,
         port: int = 0,
-        program: Sequence[str] = ("synchronizer_server.cli",),
     ) -> None:
         port, page = free_ports(port, 0)
         self.address = f"127.0.0.1:{port}"
         self._page = f"http://127.0.0.1:{page}/metrics"
         command = [
-            *(sys.executable, "-m", *program, "serve", "--recipe", "classic", *flags),
+            *(*SYNCHRONIZER, "serve", "--recipe", "classic", *flags),
             *("--address", self.address, "--http-address", f"127.0.0.1:{page}"),
             *("--store", str(folder / "store"), "--run-id", "load"),
             *("--num-learners", str(learners), "--drain-s", "5"),

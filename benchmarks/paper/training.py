@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 import math
 import shutil
 import tempfile
 import time
-from dataclasses import asdict, dataclass, replace
-from functools import cache, partial
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -28,7 +26,6 @@ from benchmarks.paper.variants import (
 )
 from decoupled_diloco.layout import Layout, layout_in
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.storage.files import write_file
 from decoupled_diloco.v1.tape_pb2 import TapeRound
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
 from diloco_fleet.planning.model import FleetModel
@@ -51,14 +48,13 @@ from synchronizer_server.tape.synthetic import SyntheticTape
 Weights = dict[str, Tensor]
 
 MODELS: Final = ("mlp", "transformer")
-WIDE, ONE_LAYER, WIDE_LAYER, MILLION = "tiny-wide", "one-layer", "wide-layer", "million"
+WIDE, ONE_LAYER, MILLION = "tiny-wide", "one-layer", "million"
 SHAPES: Final[dict[str, dict[str, Any]]] = {
     WIDE: {"intermediate_size": 288},
     ONE_LAYER: {"num_layers": 1, "hidden_size": 128, "num_heads": 4, "intermediate_size": 256},
-    WIDE_LAYER: {"num_layers": 1, "hidden_size": 512, "num_heads": 16, "intermediate_size": 1024},
     MILLION: {"num_layers": 4, "hidden_size": 160, "num_heads": 5, "intermediate_size": 320},
 }
-"""Changes to the preset ``tiny``, which give it 505k, 197k, 2.75M and 1.07M parameters."""
+"""Changes to the preset ``tiny``, which give it 505k, 197k and 1.07M parameters."""
 SEQUENCE_LENGTH: Final = 16
 _PACKAGES: Final = ("decoupled_diloco", "synchronizer_server", "learner_client", "diloco_fleet")
 _FLEET: Final = FleetModel(chips=1.2e6, params=2e9, mtbi=math.inf)
@@ -138,25 +134,6 @@ class Trained:
     num_failovers: int = 0
     accuracy: float | None = None
     mean_age: float | None = None
-
-
-def train_once(trial: Trial, corpus: Corpus, cache: Path) -> Trained:
-    """`train`, unless the folder ``cache`` has the result for these settings, text and code."""
-    key = json.dumps([asdict(trial), corpus.info.hash, _code_hash()], sort_keys=True)
-    path = cache / f"{hashlib.sha256(key.encode()).hexdigest()[:24]}.json"
-    if not path.exists():
-        text = json.dumps(asdict(train(trial, corpus)))
-        write_file(path, text)
-    return Trained(**json.loads(path.read_text(encoding="utf-8")))
-
-
-@cache
-def _code_hash() -> str:
-    here = Path(__file__)
-    files = sorted(x for name in _PACKAGES for x in (here.parents[2] / name).rglob("*.py"))
-    files += [here, here.with_name("small_model.py"), here.with_name("variants.py")]
-    files += sorted(here.parent.glob("fused_step.*"))
-    return hashlib.sha256(b"".join(x.read_bytes() for x in files)).hexdigest()
 
 
 class Workload(Protocol):

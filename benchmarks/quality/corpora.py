@@ -9,7 +9,7 @@ from typing import Final
 
 import torch
 
-from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, WIDE, WIDE_LAYER
+from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, WIDE
 from benchmarks.quality.runs import (
     CONVNET,
     DENSE,
@@ -82,7 +82,7 @@ def write_pinned_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corp
     other = write_text(headers, folder / FINE_TUNED, 0.05)
     write_image_corpus((), folder / CONVNET)
     return {
-        **dict.fromkeys((ONE_LAYER, WIDE_LAYER, MILLION, SMALL, EXPERTS, SGD, MLP), text),
+        **dict.fromkeys((ONE_LAYER, MILLION, SMALL, EXPERTS, SGD, MLP), text),
         **dict.fromkeys((FINE_TUNED, LORA, DISTILGPT2), other),
         CONVNET: open_corpus(folder / CONVNET),
     }

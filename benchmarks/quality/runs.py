@@ -17,7 +17,6 @@ from benchmarks.paper.training import (
     ONE_LAYER,
     SEQUENCE_LENGTH,
     WIDE,
-    WIDE_LAYER,
     Trained,
     Trial,
     Weights,
@@ -72,7 +71,6 @@ _FUSED_STEP_S: Final = {
     WIDE: (1e-3, 30e-6),
     ONE_LAYER: (4e-4, 12e-6),
     FINE_TUNED: (4e-4, 12e-6),
-    WIDE_LAYER: (5e-3, 160e-6),
     MILLION: (2e-3, 70e-6),
 }
 """The same for `FusedTrainee`."""

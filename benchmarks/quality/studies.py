@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, SHAPES, WIDE_LAYER
+from benchmarks.paper.training import MILLION, ONE_LAYER, SEQUENCE_LENGTH, SHAPES
 from benchmarks.quality.cells import INT4, Changes
 from benchmarks.quality.optimizers import Contender, Contest, Pairs
 from benchmarks.quality.runs import (
@@ -73,15 +73,6 @@ def _flattening() -> Contest:
         cells += [plain, whole, bands, tiles]
         gains += [(bands, whole), (tiles, whole)]
     return Contest(cells, gains=gains)
-
-
-def _width() -> Contest:
-    """A short check of the trend, with one seed and one inner rate."""
-    plain = _nesterov(WIDE_LAYER, 2, 20, 0.000625)
-    whole = plain.vary("isoloco-wide on whole matrices", _outer(ISOLOCO_WIDE))
-    bands = plain.vary(_BANDS, _as_at_8b(WIDE_LAYER, ISOLOCO_WIDE))
-    tiles = plain.vary(_TILES, _as_at_8b(WIDE_LAYER, "isoloco"))
-    return Contest([plain, whole, bands, tiles], gains=[(bands, whole), (tiles, whole)], seeds=(0,))
 
 
 def _recipe(name: str, learners: int = 2) -> dict[str, object]:
@@ -158,5 +149,4 @@ STUDIES: Final = {
     "million": _million(),
     "distilgpt2": _distilgpt2(),
     "flattening": _flattening(),
-    "width": _width(),
 }

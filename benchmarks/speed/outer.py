@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
+
+import numpy as np
 
 from benchmarks.harness.output import publish
 from benchmarks.speed.measuring import bars, interleaved, summary
-from benchmarks.speed.merge import round_of
-from decoupled_diloco.layout import Strategy, TensorSpec, build_layout
+from decoupled_diloco.codecs import get_codec
+from decoupled_diloco.layout import Layout, Strategy, TensorSpec, build_layout
+from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.rpc.channel import tune_allocator
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.versions import Version
 from diloco_fleet.report.text import markdown_table
+from synchronizer_server.fragments.merger import Merger
 
 SIZE: Final = 1 << 21
 WIDTHS: Final = (1024, 4096)
@@ -22,6 +28,21 @@ RUNS: Final = {
         for x in (8, 16, 32, 64, 128, 256)
     },
 }
+
+
+def round_of(layout: Layout, run: RunSettings, num_learners: int) -> Callable[[], bytes]:
+    """Returns a job that validates pushes, merges them by RDA, and takes the outer step."""
+    merger, codec, size = Merger(layout, run, 1), run.codec_up, layout.num_parameters
+    vectors = np.random.default_rng(0).standard_normal((3 + num_learners, size), dtype=np.float32)
+    state = FragmentState(published=vectors[0], residual=vectors[1], momentum=vectors[2])
+    payloads = [get_codec(codec).encode(x) for x in vectors[3:]]
+
+    def job() -> bytes:
+        for weight, payload in enumerate(payloads, start=1):
+            merger.add(1, 0, merger.decode(codec, payload, 0)[0], weight)
+        return merger.merge(1, 0, Version(1, 0, b""), state).state.digest()
+
+    return job
 
 
 def measure(width: int) -> dict[str, list[float]]:

@@ -1,4 +1,4 @@
-"""The time of a full sync, today and at release 0.2.0. Exits with 1 if today's is slower."""
+"""The time of a full sync, today and at release 0.5.0. Exits with 1 if today's is slower."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.harness.released import ROOT, extract
 from benchmarks.speed.measuring import summary
 from diloco_fleet.report.text import markdown_table
 
-COMMIT: Final = "491cb66"
+COMMIT: Final = "e8aff2eb"
 CODECS: Final = ("bf16", "int4")
 _SYNCS_PER_TURN: Final = 4
 
@@ -80,7 +80,7 @@ def _build_release(stack: ExitStack) -> Path:
 )
 def main(codecs: Sequence[str], millions: float, turns: int, released: Path | None) -> None:
     """Measures and prints."""
-    if released is not None and not any(released.glob("protos/decoupled_diloco/kernels/*.so")):
+    if released is not None and not any(released.glob("decoupled_diloco/kernels/*.so")):
         raise click.ClickException(f"{released} has no C kernels; run `make kernels` there")
     rows = []
     slower = []

@@ -27,7 +27,6 @@ from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import tensors_to, version_from
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.sync.push_messages import Ranges, encode, encode_for, ranges_at
@@ -40,8 +39,6 @@ T = TypeVar("T")
 Encoded = tuple[types_pb2.Encoding, Payload | Ranges]
 
 LIMIT_S: Final = 120.0
-PATIENT: Final = ("--push-floor-s", "30", "--heartbeat-timeout-s", "30")
-"""Flags of a synchronizer whose learners wait for each other in one process."""
 _AT_ONCE: Final = 50
 _GOLDEN: Final = 0.618034
 """Its multiples spread any number of stubs evenly over a step."""
@@ -139,10 +136,10 @@ class Crowd:
         task.add_done_callback(self._tasks.discard)
 
     def on_joined(self, granted: pb.JoinResponse) -> None:
-        """Prepares the payloads, unless an earlier join has. A bare server grants no settings."""
+        """Prepares the payloads, unless an earlier join has."""
         if self.gradients:
             return
-        settings = settings_from_proto(granted.settings) if granted.ByteSize() else RunSettings()
+        settings = settings_from_proto(granted.settings)
         self.layout = layout_in(settings, self.tensors)
         self.gradients = [
             prepare(self.layout, granted.shard_addresses, settings.codec_up, 1 + number)
@@ -236,10 +233,7 @@ class Stub:
     async def _reports(self) -> AsyncIterator[pb.ReportRequest]:
         yield pb.ReportRequest(hello=pb.ReportHello(learner_id=self._id, incarnation=self._life))
         while True:
-            request = await self._outbox.get()
-            if request.HasField("inner_step"):
-                request.inner_step.clock.process = time.monotonic_ns()  # for `latency_synchronizer`
-            yield request
+            yield await self._outbox.get()
 
     async def _listen(self) -> None:
         async with aclosing(self.calls.report(self._reports())) as messages:

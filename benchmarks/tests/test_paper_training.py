@@ -1,4 +1,4 @@
-"""The experiments with trained models: their model, their token budget, their tables."""
+"""The experiments with trained models: their models and their token budget."""
 
 import math
 from dataclasses import replace
@@ -9,19 +9,15 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.paper.comparison import Row, data_parallel, failing, table, with_outer
-from benchmarks.paper.compression import lossy_codecs
 from benchmarks.paper.fused_step import FusedTrainee
 from benchmarks.paper.small_model import VOCAB_SIZE, SmallModel, SmallTrainee, windows_at
 from benchmarks.paper.training import (
     MILLION,
     WIDE,
-    Trained,
     Trial,
     _setup,
     train,
     train_data_parallel,
-    train_once,
 )
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1.trace_pb2 import TraceEntry
@@ -94,7 +90,8 @@ def test_fused_learners_merge_and_recover_like_the_shipped_ones(corpus):
 @pytest.mark.parametrize("model", ["mlp", "transformer"])
 def test_a_tape_with_crashes_scavenging_and_failover_trains(corpus, model):
     # The default's momentum needs more than the 18 merges of a fragment that there are.
-    trial = with_outer(replace(SHORT, model=model, steps=120), 0.8, 0.4).with_fleet(
+    trial = replace(SHORT, model=model, steps=120)
+    trial = trial.with_run(outer_learning_rate=0.8, outer_momentum=0.4).with_fleet(
         params=1e6, crash_every=60.0, restart=4.0, failover_every=50.0
     )
     trained = train(trial.with_fleet(scavenged=1, day=30.0, night=1000.0), corpus)
@@ -104,10 +101,10 @@ def test_a_tape_with_crashes_scavenging_and_failover_trains(corpus, model):
 
 
 def test_a_fleet_with_failures_trains_as_many_tokens_as_data_parallel(corpus):
-    trained = train(failing(SHORT).with_fleet(chips=2.4e6, params=1e6), corpus)
+    trained = train(SHORT.with_fleet(mtbi=365 * 86_400, chips=2.4e6, params=1e6), corpus)
     assert trained.goodput is not None
     assert trained.goodput < 0.9
-    baseline = train(data_parallel(SHORT), corpus)
+    baseline = train(replace(SHORT, data_parallel=True).with_run(num_learners=8), corpus)
     assert trained.num_tokens == pytest.approx(baseline.num_tokens, rel=0.03)
 
 
@@ -148,21 +145,3 @@ def test_relays_and_a_decayed_residual_change_only_the_rounding(corpus, change):
         return abs(train(replace(trial, **change), corpus).loss - train(trial, corpus).loss)
 
     assert gap("fp32") < 1e-5 < gap("int2")
-
-
-def test_a_run_is_kept_for_the_same_settings_only(corpus, tmp_path):
-    trial = replace(SHORT, steps=12)
-    first = train_once(trial, corpus, tmp_path)
-    assert train_once(trial, corpus, tmp_path) == first  # its processor time, too
-    assert train_once(trial.with_run(merge="average"), corpus, tmp_path).loss != first.loss
-
-
-def test_differences_are_taken_seed_by_seed():
-    losses = {SHORT: (1.1, 2.2), failing(SHORT): (1.21, 2.42), data_parallel(SHORT): (1.0, 2.0)}
-    results = {k: [Trained(loss=x, num_tokens=1, cpu_s=0.0) for x in v] for k, v in losses.items()}
-    text = table([Row("calm", SHORT), Row("failing", failing(SHORT), against="calm")], results)
-    assert "| 21.00 ± 0.00 | 10.00 ± 0.00 (calm) |" in text
-
-
-def test_codecs_that_lose_nothing_more_are_not_trained():
-    assert [x for x in lossy_codecs() if x.startswith(("bf16", "fp32"))] == ["bf16"]

@@ -1,11 +1,9 @@
-"""The stubs and the figures of `make bench-load`."""
+"""The stubs behind the light clients of `make bench-sharding`."""
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 
-from benchmarks.harness.latency_synchronizer import p99_ms
 from benchmarks.speed.wire_stubs import Crowd, equal_tensors
 from tests.support.synchronizer.fake_learner import make_settings, serving
 
@@ -23,8 +21,3 @@ async def test_stubs_are_merged() -> None:
         await crowd.grow(3)
         await crowd.rounds(5)
         assert crowd.answers[""]
-
-
-def test_the_p99_is_rounded_up_and_leaves_out_one_in_a_hundred() -> None:
-    assert p99_ms(np.array([90, 9, 0, 1])) == 2
-    assert p99_ms(np.array([90, 8, 0, 2])) == 4

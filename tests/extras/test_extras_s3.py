@@ -17,10 +17,10 @@ import s3fs
 import safetensors.torch
 
 from benchmarks.harness.process import check_running, wait_while_running
-from benchmarks.speed.corpus import losses_of, prepare, start_fleet
 from decoupled_diloco.errors import EXIT_TERMINATED
 from decoupled_diloco.storage import objects
 from decoupled_diloco.values.urls import Url
+from tests.support.learner.corpus_fleet import losses_of, prepare, start_fleet
 from tests.support.learner.published_kit import StoredRun, bits, tied_model
 from tests.support.object_storage import KEY, SECRET, s3_server, survives_the_loss_of_its_store
 

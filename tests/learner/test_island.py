@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.harness.marking import Site
 from benchmarks.harness.polling import until, wait_for
 from benchmarks.harness.synchronizer import Synchronizer
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
@@ -18,6 +17,7 @@ from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client import Island, Learner, ModuleParameters
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
+from tests.support.learner.marking_site import Site
 from tests.support.learner.published_kit import bits, exported, synchronizer
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 from tests.support.learner.served_synchronizer import served
