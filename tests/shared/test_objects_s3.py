@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import threading
@@ -69,6 +70,7 @@ def server():
         yield http
         http.shutdown()
         s3fs.S3FileSystem.clear_instance_cache()
+        gc.collect()  # s3fs closes a client on whichever loop runs then, such as a later test's.
 
 
 @pytest.fixture
