@@ -24,7 +24,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Shard
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.harness import marking
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.v1 import synchronizer_pb2
 from decoupled_diloco.values.versions import Version, copy_digest
@@ -43,6 +42,7 @@ from learner_client.model.tensors import bytes_of, local_tensor
 from learner_client.model.transfers import Transfers
 from learner_client.sync.updates import StagedUpdate
 from learner_client.transport.runtime import Runtime
+from tests.support.learner import marking_site
 from tests.support.learner.published_kit import fused_model
 
 TOKENS = torch.arange(7)
@@ -254,8 +254,8 @@ def lose(rank: int) -> None:
 
 def mark_samples(address: str, step_s: float) -> list:
     """Is a site of a marking fleet; returns how far each of its middle steps moved each tensor."""
-    site = marking.Site("island", step_s)
-    with mock.patch.object(marking, "Learner", Island):
+    site = marking_site.Site("island", step_s)
+    with mock.patch.object(marking_site, "Learner", Island):
         site.train(address)
     return torch.stack([-x.detach()[site.samples_between(1, 4)] for x in site._model]).tolist()
 

@@ -24,6 +24,8 @@ class Site:
     """A learner that trains on one sample in each step.
 
     Attributes:
+        samples: the sample of each step.
+        global_steps: the global step after each step.
         is_lost: ends its training when set.
     """
 
@@ -32,6 +34,8 @@ class Site:
         self._step_s = step_s
         self._model = torch.nn.ParameterList(torch.zeros(SAMPLES) for _ in range(FRAGMENTS))
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1.0)
+        self.samples: list[int] = []
+        self.global_steps: list[int] = []
         self.is_lost = threading.Event()
 
     def train(self, address: str) -> None:
@@ -46,12 +50,20 @@ class Site:
             due = time.monotonic()
             samples = itertools.count(learner.shard, learner.settings.num_learners)
             while not learner.finished:
+                sample = next(samples)
                 due = max(due + self._step_s, time.monotonic())
                 if self.is_lost.wait(due - time.monotonic()):
                     return
                 gradient = torch.zeros(SAMPLES)
-                gradient[next(samples)] = 1.0
+                gradient[sample] = 1.0
                 for parameter in self._model:
                     parameter.grad = gradient
                 self._optimizer.step()
+                self.samples.append(sample)
+                self.global_steps.append(learner.global_step)
             learner.adopt_published(_PATIENCE_S)
+
+    def samples_between(self, first_sync: int, last_sync: int) -> list[int]:
+        """The samples of the steps from the end of one sync to the end of another."""
+        steps = zip(self.samples, self.global_steps, strict=True)
+        return [sample for sample, t in steps if first_sync <= t / FRAGMENTS < last_sync]
