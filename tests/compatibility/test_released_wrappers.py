@@ -29,7 +29,8 @@ def test_a_run_with_prefixed_names_resumes_with_its_optimizer_state(sources, kin
             )
         if last is not None:
             assert bits(load_file(run / "first.safetensors")) == last
-            assert not log, "no warning"
+            [notice] = log.splitlines()  # There is no warning.
+            assert "has ended with weights of its own" in notice
         last = bits(load_file(run / "last.safetensors"))
 
     wrapper, prefix = WRAPPERS[kind]

@@ -117,7 +117,11 @@ async def test_a_stopped_script_continues_exactly(tmp_path, caplog, seed):
     is_anew = recipe.order == "own position"
     but = ["random"] * is_anew + ["weights"] * (is_anew or bool(recipe.edit))
     assert_same(launcher.rows, plainly(recipe), but)
-    assert ("DATA_NOT_RESUMED" in caplog.text) == is_anew
+    # By chance, this seed's GradScaler skips as many batches as were trained in the current epoch.
+    seems_to_replay = seed == 276
+    warnings = [x for x in caplog.messages if "DATA_NOT_RESUMED" in x]
+    assert bool(warnings) == (is_anew or seems_to_replay)
+    assert all(("count as trained" in x) == seems_to_replay for x in warnings)
 
 
 @seeds(30, *ORDERS[1::2], "generator")
