@@ -1,4 +1,4 @@
-"""The command of ``diloco-learner train`` gets each interrupt once, whoever sends it."""
+"""The command of ``diloco-learner train`` gets each interrupt once, from any sender."""
 
 import contextlib
 import os
