@@ -20,6 +20,8 @@ logger = logging.getLogger(__name__)
 _NARROW: Final = 1 / 8
 """The share of a matrix's directions below which tiles lose most of IsoLoCo's gain."""
 _LONG_ROUND_S: Final = 1.0
+_LEAST_MATRIX_S: Final = 3e-4
+"""The time that even the smallest matrix takes, which is spent in the interpreter."""
 
 
 def may_skip_flattening(run: RunSettings) -> bool:
@@ -41,7 +43,8 @@ def matrix_times_s(fragment: Fragment, run: RunSettings) -> list[float]:
     """Returns the time that one core is expected to need for each matrix of a fragment."""
     cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
     matrices = matrices_in(fragment.pieces)
-    return [1e-9 * x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices]
+    times = (1e-9 * x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices)
+    return [max(x, _LEAST_MATRIX_S) if x else 0.0 for x in times]
 
 
 def warn_of_narrow_tiles(layout: Layout, run: RunSettings) -> None:

@@ -57,6 +57,14 @@ def test_a_tiny_model_is_flattened_at_any_pace_and_on_a_busy_machine():
     assert all(rounds.run(SYNC, load=50, slowness=100, hub=Hub(1.0, (2e8,))))
 
 
+def test_thousands_of_tiny_matrices_are_not_free():
+    tensors = [TensorSpec(name=f"w{i}", shape=(2, 2), dtype="float32") for i in range(200 * SYNC)]
+    layout = layout_in(RUN, tensors)
+    assert FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.02)
+    assert not FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.2)
+    assert not any(matrix_times_s(layout.fragments[0], RunSettings(outer_optimizer="nesterov")))
+
+
 def test_a_busy_machine_stops_soon_tries_rarely_and_resumes_once_it_is_free():
     rounds = Rounds()
     assert rounds.run(SYNC, load=0.5, slowness=4) == [True] * 3 + [False] * (SYNC - 3)
