@@ -126,6 +126,7 @@ async def found() -> str:
 
 
 @pytest.mark.asyncio
+@pytest.mark.release
 async def test_internal_error_is_found_with_its_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
