@@ -17,6 +17,11 @@ def resident_memory(pid: int) -> int:
     return 1024 * _field(pid, "status", "VmRSS")
 
 
+def allocated_memory(pid: int) -> int:
+    """The resident bytes without those of files, which the kernel may evict at any time."""
+    return 1024 * (_field(pid, "status", "RssAnon") + _field(pid, "status", "RssShmem"))
+
+
 def written_to_disk(pid: int) -> int:
     """Bytes of pages written to files, through any call or mapping. A tmpfs does not count."""
     return _field(pid, "io", "write_bytes")

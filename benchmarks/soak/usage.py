@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from benchmarks.cost.counters import resident_memory
+from benchmarks.cost.counters import allocated_memory
 from decoupled_diloco.processes import descendants
 from diloco_fleet.run_files import RunFiles, read_fleet
 
@@ -32,7 +32,7 @@ def measure(files: RunFiles, *, by_process: bool) -> Usage:
     usage = {("disk, MB", "fleet"): _megabytes(files.root)}
     usage |= {(_FOLDER, x.name): _megabytes(x) for x in files.root.iterdir() if x.is_dir()}
     for name, pids in holders.items():
-        usage["memory, MB", name] = _total(resident_memory, pids) / 1e6
+        usage["memory, MB", name] = _total(allocated_memory, pids) / 1e6
         usage["descriptors", name] = _total(lambda x: len(os.listdir(f"/proc/{x}/fd")), pids)
     return usage
 

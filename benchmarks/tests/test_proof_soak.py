@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
+import mmap
+import os
+from pathlib import Path
 
+import pytest
+from grpc._cython import cygrpc
+
+from benchmarks.cost.counters import allocated_memory
 from benchmarks.soak.faults import FAULTS, scenario_text
 from benchmarks.soak.usage import growing
 from diloco_fleet.chaos.scenario_file import load_scenario
@@ -30,3 +36,16 @@ def test_every_minute_has_one_fault_and_every_fault_has_its_turn(tmp_path):
 )
 def test_only_growth_in_the_second_half_counts(amount, expected):
     assert growing([{KEY: amount(at)} for at in range(100)]) == expected
+
+
+@pytest.mark.release
+def test_a_mapped_library_counts_as_memory_only_once_it_is_copied():
+    with (
+        Path(cygrpc.__file__).open("rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY) as mapped,
+    ):
+        before = allocated_memory(os.getpid())
+        first_bytes = mapped[:: mmap.PAGESIZE]
+        assert allocated_memory(os.getpid()) - before < len(mapped) / 2
+        mapped[:: mmap.PAGESIZE] = first_bytes
+        assert allocated_memory(os.getpid()) - before > len(mapped) / 2
