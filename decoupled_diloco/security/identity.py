@@ -46,6 +46,10 @@ class Role(StrEnum):
         return self in (Role.SYNCHRONIZER, Role.RELAY)
 
 
+STATUS_READERS: Final = frozenset({Role.VIEWER, Role.OPERATOR, Role.SYNCHRONIZER})
+"""The roles that may read a run's status."""
+
+
 class Proof(StrEnum):
     """The means by which a peer authenticated."""
 

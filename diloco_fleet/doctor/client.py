@@ -8,12 +8,13 @@ import queue
 import statistics
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
 import grpc
 
+from decoupled_diloco.errors import DilocoError
 from decoupled_diloco.rpc.channel import (
     ADMIN_DEADLINE_S,
     Address,
@@ -24,6 +25,7 @@ from decoupled_diloco.rpc.tensor_lists import unpacked
 from decoupled_diloco.rpc.wire import malformed, run_request
 from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.security.handshake import Examiner
+from decoupled_diloco.security.identity import STATUS_READERS
 from decoupled_diloco.v1 import admin_pb2
 from decoupled_diloco.v1.admin_pb2_grpc import AdminServiceStub
 from decoupled_diloco.v1.probe_pb2 import ProbeRequest, ProbeResponse
@@ -70,7 +72,11 @@ class Client:
             return unpacked(AdminServiceStub(channel).GetRun(request, timeout=ADMIN_DEADLINE_S))
 
     def status(self) -> admin_pb2.GetStatusResponse:
-        """Returns the status. The learner role is not allowed to read it."""
+        """Returns the status, which is empty if these credentials may not read it."""
+        # A refused call would alert the hub's operators to a stolen credential.
+        role = self._role()
+        if role and role not in STATUS_READERS:
+            return admin_pb2.GetStatusResponse()
         request = admin_pb2.GetStatusRequest()
         with self._channel() as channel:
             return AdminServiceStub(channel).GetStatus(request, timeout=ADMIN_DEADLINE_S)
@@ -112,6 +118,13 @@ class Client:
                 if (took_s := time.perf_counter() - began) >= seconds:
                     break
         return num_bytes / took_s
+
+    def _role(self) -> str:
+        """Asks the server for our role, which a token does not show. It is empty if unknown."""
+        with suppress(DilocoError), self._probe(0.0) as (requests, answers):
+            requests.put(ProbeRequest())
+            return _next(answers).caller.partition("/")[0]
+        return ""
 
     @contextmanager
     def _probe(

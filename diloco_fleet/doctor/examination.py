@@ -116,7 +116,7 @@ class _Examination:
             yield found.fail(Reason.PROTOCOL_MISMATCH, "install the fleet's release")
             return
         status = GetStatusResponse()
-        with suppress(DilocoError):  # the learner role may not read the status
+        with suppress(DilocoError):
             status = leader.client.status()
         self.num_shards = len(leader.run.shard_addresses) or 1
         yield from shards.check_shards(leader, status, run)

@@ -59,7 +59,7 @@ def check_shards(leader: Leader, status: GetStatusResponse, run: RunSettings) ->
     if not targets:
         return [Finding(Check.SHARDS, "none; the synchronizer holds the model itself")]
     for standby in leader.standbys:
-        with suppress(DilocoError):  # the learner role may not read the status
+        with suppress(DilocoError):
             targets += _targets(f"standby {standby.address}", standby.status())
     with ThreadPoolExecutor(_MOST_AT_ONCE) as pool:
         return list(pool.map(partial(_check, leader.client.security, run), targets))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from decoupled_diloco.rpc.channel import MAX_MESSAGE_BYTES
-from decoupled_diloco.security.identity import Identity, Role, relay_id
+from decoupled_diloco.security.identity import STATUS_READERS, Identity, Role, relay_id
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 
@@ -147,9 +147,7 @@ RULES: Final[dict[str, Rule]] = {
     ),
     # Every role uses it to find the leader.
     _ADMIN + "GetRun": Rule(roles=frozenset(Role), weight=HEAVY),
-    _ADMIN + "GetStatus": Rule(
-        roles=frozenset({Role.VIEWER, Role.OPERATOR, Role.SYNCHRONIZER}), weight=HEAVY
-    ),
+    _ADMIN + "GetStatus": Rule(roles=STATUS_READERS, weight=HEAVY),
     _ADMIN + "SetQuorum": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "DrainLearner": Rule(roles=OPERATORS, weight=HEAVY),
     _ADMIN + "TakeSnapshot": Rule(roles=OPERATORS, weight=HEAVY),

@@ -318,7 +318,7 @@ async def test_standbys_alone_are_not_enough(monkeypatch):
         assert (await doctor(fleet.address, code=75))["address"]["reason"] == "NOT_LEADING"
 
 
-async def test_certificates_are_tried_on_the_real_port(tmp_path):
+async def test_certificates_are_tried_on_the_real_port(tmp_path, caplog):
     ours, other = Authority(tmp_path), Authority(tmp_path, "other")
     async with serving(security=ours.server()) as fleet:
 
@@ -329,6 +329,7 @@ async def test_certificates_are_tried_on_the_real_port(tmp_path):
         found = await shown(ours.learner())
         assert having("ok", found) == set(Check) - {"data", "layout"}
         assert "learner/learner-0" in found["tls"]["detail"]
+        assert "PERMISSION_DENIED" not in caplog.text, "that would raise an alert on the hub"
         assert having("warn", await shown(ours.security(Role.VIEWER, "v"))) == {"tls"}
         assert having("fail", await shown(ours.learner(), other.ca, 75)) == {"tls"}
         assert having("fail", await shown(ours.learner(), tmp_path / "none", 64)) == {"tls"}
