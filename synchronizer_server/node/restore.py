@@ -53,6 +53,7 @@ class RestoreResult:
         skipped_steps: by fixed data shard, the inner steps whose data is skipped; None if none is.
         unrecorded: those of these shards whose position is only a local step.
         parent: the run from which it was copied, if this restore began a branch.
+        later: the newest snapshot of the discarded rounds, if they have one.
     """
 
     manifest: Manifest
@@ -63,6 +64,7 @@ class RestoreResult:
     skipped_steps: Mapping[int, int] | None = None
     unrecorded: tuple[int, ...] = ()
     parent: Parent | None = None
+    later: SnapshotName | None = None
 
     def describe(self) -> str:
         """Returns a summary for the user."""
@@ -85,13 +87,19 @@ class RestoreResult:
                 f"restored snapshot {self.manifest.name} as term {self.term}: the earlier "
                 "snapshots are never pruned, because the original run may still need them"
             )
+        if self.later is not None:
+            summary += (
+                f". Snapshot {self.later} of the discarded rounds remains the latest, so run "
+                "`diloco snapshot` once the fleet trains again"
+            )
         if self.skipped_steps is not None:
             return f"{summary}. {_describe_shards(self.skipped_steps, self.unrecorded)}"
         if self.num_ahead is None:
             return summary
         return (
-            f"{summary}. The next {self.num_ahead} samples are skipped, and so are "
-            f"{self.num_skipped - self.num_ahead} that were not merged at the snapshot"
+            f"{summary}. {self.num_skipped:,} samples are skipped until the next pass: "
+            f"{self.num_skipped - self.num_ahead:,} that learners had leased ahead at the "
+            f"snapshot, and the next {self.num_ahead:,}"
         )
 
 
@@ -258,6 +266,7 @@ def restore_stores(
         highest_term = max(store.highest_term() for store in stores)
         location = snapshots or paths[0] / SNAPSHOTS
         manifests = complete_snapshots(location)
+        names = [x.name for x in manifests]
         if choice == LATEST:
             manifests = _going_back(manifests, SnapshotName(*StorePaths(paths[0], 0).newest()))
         manifest, term = _plan(manifests, choice, highest_term)
@@ -276,7 +285,8 @@ def restore_stores(
         newest = _newest_in(stores[0], manifest)
         result, *_ = [_restore(store, manifest, term, skip_data, newest) for store in stores]
     _snapshots_at(location).mark_unused(manifest.name)
-    return result
+    later = (x for x in names if x > manifest.name and x.line == line_of(term))
+    return dataclasses.replace(result, later=max(later, default=None))
 
 
 def _going_back(manifests: list[Manifest], newest: SnapshotName) -> list[Manifest]:

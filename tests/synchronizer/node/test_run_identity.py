@@ -164,11 +164,13 @@ async def test_a_restore_is_remembered_and_done_once(tmp_path, snapshots):
         arguments = f"--store {path} --run-id {RUN} --snapshots {snapshots} --snapshot {good}"
         return CliRunner().invoke(cli, ["restore", "--once", *arguments.split()]).output
 
-    first, good, _discarded = await take(2)
+    first, good, discarded = await take(2)
     assert not first.restored_snapshot
     assert first.snapshots_url == (str(snapshots) if isinstance(snapshots, Url) else "")
     (marker := tmp_path / "snapshots" / good / "a.safetensors.used").touch()
-    assert restore_once(store).startswith(f"restored snapshot {good} as term 2")
+    summary = restore_once(store)
+    assert summary.startswith(f"restored snapshot {good} as term 2")
+    assert f"Snapshot {discarded} of the discarded rounds remains the latest" in summary
     assert not marker.exists()
     origin, later = await take(1)
     assert origin.run_uid == first.run_uid
