@@ -195,7 +195,8 @@ def fleet_command(
     made += ["redis"] if folder.issue_redis(redis_hosts, days=days) else []
     for role in {x.role for x in servers}:
         folder.make_denied_file(role)
-    click.echo(f"issued {', '.join(made) or 'nothing'}; {len(principals) + 1 - len(made)} kept")
+    num_kept = len(principals) + 1 - len(made)
+    click.echo(f"issued {', '.join(made) or 'nothing'}; {num_kept} kept from before, in {root}")
 
 
 def _learners(text: str) -> list[Principal]:

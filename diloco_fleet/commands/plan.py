@@ -69,9 +69,11 @@ trains. uptime: the share of time in which any learner trains. particip.: the sh
 in a round. link/s, hub/s: traffic of one learner and of all, each way. memory: without shards."""
 _VALUES_NOTE: Final = """\
 Values for the Helm chart, computed by `diloco plan` for a model that is trained with AdamW in fp32.
-Give Helm a second file after this one, with your image, command, the run's length,
-checkpoints.location and snapshots.location, and with hub.addresses and router.address if there
-are datacenters. See docs/helm.md."""
+Give Helm a second file after this one, with your image, command, checkpoints.location and
+snapshots.location. Add the run's length unless it stands below, and hub.addresses and
+router.address if there are datacenters. See docs/helm.md.
+A synchronizer with shards gets more memory than the plan's table shows, because snapshots and the
+traffic of a site may have to pass through it."""
 _SIZES: Final = ("processes", "cores", "memory", "disk", "written/s", "in/s", "out/s")
 _PARAMS: Final = {"k": 1e3, "M": 1e6, "B": 1e9, "T": 1e12}
 _BYTES: Final = {"MB": 1e6, "GB": 1e9, "TB": 1e12}
@@ -132,7 +134,7 @@ class _Plan(NamedTuple):
 @click.option("--png", type=click.Path(path_type=Path, dir_okay=False), help="save a plot here")
 @click.option(
     "--values", "values_file", type=click.Path(path_type=Path, dir_okay=False),
-    help="write values for the Helm chart into this new file",
+    help="write values for the Helm chart into this new file; implies --standby",
 )  # fmt: skip
 @click_options(Hub)
 @click_options(Hosts)

@@ -138,7 +138,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
         ("uptime", _share(report.uptime)),
         ("window", _number(report.window_s, "s")),
         ("participation", _share(report.participation)),
-        ("measured H", _number(report.measured_h, "inner steps")),
+        ("measured H", _measured_h(report)),
         ("bytes per parameter per sync", _number(report.bytes_per_parameter_per_sync)),
         *(("site", _link(x)) for x in report.sites),
         ("merging waited", _waited(report)),
@@ -310,6 +310,13 @@ def _problems(report: Report) -> str:
     return f"## Problems\n\n{lines}\n"
 
 
+def _measured_h(report: Report) -> str:
+    planned = report.settings.get("run", {}).get("sync_interval")
+    return _number(
+        report.measured_h, f"inner steps, for H = {planned}" if planned else "inner steps"
+    )
+
+
 def _sample(report: Report) -> str:
     if not report.sample:
         return ""
@@ -318,7 +325,7 @@ def _sample(report: Report) -> str:
 
 
 def _settings(report: Report) -> str:
-    parts = ["## Settings\n"]
+    parts = ["## Settings\n", "A script's own arguments to its learner are not shown.\n"]
     for section, values in report.settings.items():
         cells = {name: code_span(value) for name, value in values.items()}
         used = report.num_fragments

@@ -306,7 +306,7 @@ def _round_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
     lines += data_lines(status)
     reasons = [f"{x.learner_id} {x.last_reason}" for x in status.learners if x.last_reason]
     if reasons:
-        lines.append(f"last pushes not merged: {', '.join(reasons)}")
+        lines.append(f"last refusals in this term: {', '.join(reasons)}")
     lines += [
         f"{x.learner_id} is left out: {x.quarantine}" for x in status.learners if x.quarantine
     ]

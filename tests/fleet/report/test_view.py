@@ -84,7 +84,7 @@ def drawn(what: Scene) -> str:
         "1.5 MB",
         "999 B",
         "40 (-2)",
-        "last pushes not merged: learner-0 TOO_LATE",
+        "last refusals in this term: learner-0 TOO_LATE",
         "quorum 2",
         "grace 0.125 s",
         "since the term began 12 s ago: up 1.5 MB, down 0 B, participation 98%, ",
