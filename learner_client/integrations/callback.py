@@ -212,8 +212,8 @@ class LearnerCallback:
             options.pop("rank_timeout_s", None)  # An island may restart as a single process.
             learner = Learner(whole, **options)
         self._inner_state = options.get("inner_state")
-        self._record = learner.trainer_record
-        self._record.declare_trainer()
+        self._trainer_record = learner.trainer_record
+        self._trainer_record.declare_trainer()
         if is_resumed:
             learner.assume_restored()
         self.while_joined.enter_context(learner)
@@ -238,10 +238,11 @@ class LearnerCallback:
         self._followers: list[Callable[[float], None]] = []
         self._has_finished_rounds = False
         is_kept = (
-            "data_position" in self._record.options.behaviors or self._stated_stage is not None
+            "data_position" in self._trainer_record.options.behaviors
+            or self._stated_stage is not None
         )
-        self._recorded = self._record.read() if is_kept else None
-        self._is_run_restored = self._record.is_run_restored()
+        self._recorded = self._trainer_record.read() if is_kept else None
+        self._is_run_restored = self._trainer_record.is_run_restored()
         self._count: Count | None = None
         self._plateaus: list[Any] = []
         self._follows_count = self._has_gone_back = False
@@ -254,12 +255,12 @@ class LearnerCallback:
 
     def _begin_schedule(self, *, is_own: bool) -> None:
         self._has_own_schedule = is_own
-        self._clock = ScheduleClock(1, self._round_steps, self._round_steps)
+        self._schedule_clock = ScheduleClock(1, self._round_steps, self._round_steps)
         self._advance()
 
     @property
     def _progress(self) -> RunProgress:
-        progress = self._record.progress
+        progress = self._trainer_record.progress
         return progress.since_branch() if self._has_own_schedule else progress
 
     def leave(self) -> None:
@@ -301,7 +302,7 @@ class LearnerCallback:
         is_complete |= self._count is not None and self._count.is_complete
         if span and not is_complete and self.fleet_steps / period >= (run_length or span.length):
             remedy = "raise max_steps or the length of the schedule"
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
                 f"at its final rate; {OWN_SCHEDULE_ADVICE if self.learner.branch_step else remedy}",
@@ -370,14 +371,14 @@ class LearnerCallback:
         if limit >= _FAR_FACTOR * length and math.log10(limit).is_integer():
             _LOG.warning(message)
         else:
-            self._record.warn(Reason.TRAINER_LENGTH, message)
+            self._trainer_record.warn(Reason.TRAINER_LENGTH, message)
 
     # -- a trainer's own schedulers --------------------------------------------------------
 
     def _span_of(self, scheduler: LRScheduler, trainer_steps: int | None) -> Span | None:
         """Returns the phases that the scheduler states, or that the script lets us infer."""
         is_declared = self._is_stretch_stated and self.stretch_schedule
-        if is_declared or self._record.guess(ScheduleLength):
+        if is_declared or self._trainer_record.guess(ScheduleLength):
             return span_of(scheduler, trainer_steps)
         return stated_span(plain_scheduler(scheduler))
 
@@ -385,12 +386,17 @@ class LearnerCallback:
         """Like `drive_scheduler`, and warns if the rates depend on a length that is not stated."""
         ends_with_run = self.learner.settings.has_end and not self._ends_at_limit
         is_open = not (self._is_stretch_stated or stated_span(scheduler))
-        if self._record.is_root and ends_with_run and is_open and has_own_function(scheduler):
+        if (
+            self._trainer_record.is_root
+            and ends_with_run
+            and is_open
+            and has_own_function(scheduler)
+        ):
             remedy = (
                 "give the callback stretch_schedule=True if it ends at the limit, or else False"
             )
-            if (guess := self._record.guess(ScheduleLength)) is None:
-                self._record.warn(
+            if (guess := self._trainer_record.guess(ScheduleLength)) is None:
+                self._trainer_record.warn(
                     Reason.SCHEDULE_NOT_FITTED,
                     "the learning-rate function states no length, so it is not fitted to the run; "
                     + remedy,
@@ -412,12 +418,12 @@ class LearnerCallback:
     def _write_count(self) -> None:
         if self._count is not None:
             plateaus = [plateau_state(x) for x in self._plateaus]
-            self._record.write(replace(self._count, plateaus=plateaus))
+            self._trainer_record.write(replace(self._count, plateaus=plateaus))
 
     # -- a trainer's own count -------------------------------------------------------------
 
     @property
-    def _stage(self) -> int:
+    def _trainer_stage(self) -> int:
         return len(self._stages) if self._stated_stage is None else self._stated_stage
 
     def _open_feed(self, loader: Iterable[Any], **options: Any) -> Feed:  # noqa: ANN401
@@ -458,14 +464,14 @@ class LearnerCallback:
         learner, run, recorded = self.learner, self.learner.settings, self._recorded
         own = replace(
             own,
-            stage=self._stage,
+            stage=self._trainer_stage,
             first_limit=next(iter(self._stages), own.limit),
             branch_step=learner.branch_step,
         )
         is_fitted = self.stretch_schedule and (run.has_end or self.is_script_unchanged)
         decays = any(is_fitted or x <= own.limit for x in lengths)
         # A function that nothing examines may be written for the trainer's limit too.
-        is_unexamined = not (self._is_stretch_stated or self._record.guess(ScheduleLength))
+        is_unexamined = not (self._is_stretch_stated or self._trainer_record.guess(ScheduleLength))
         self._follows_count = decays or (is_unexamined and any(map(has_own_function, schedulers)))
         start = Start(
             own=own,
@@ -479,7 +485,7 @@ class LearnerCallback:
             fleet_steps=self.fleet_steps,
             run_steps=self.run_steps or math.inf,
         )
-        self._count = count = self._record.decide(lambda: self._decide(start))
+        self._count = count = self._trainer_record.decide(lambda: self._decide(start))
         self._has_gone_back = recorded is not None and max(count.step, recorded.step) < own.step
         if self._has_gone_back:
             self._go_back(own.step, count.step, schedulers, is_able=can_go_back)
@@ -489,7 +495,7 @@ class LearnerCallback:
 
     def _decide(self, start: Start) -> Count:
         learner, own, recorded = self.learner, start.own, self._recorded
-        stages = None if start.is_stage_stated else self._record.guess(TrainerStages)
+        stages = None if start.is_stage_stated else self._trainer_record.guess(TrainerStages)
         if stages and not (recorded or own.step or learner.finished) and learner.local_step:
             recorded = stages.count_without_record(start, learner.local_step)
         if recorded is not None and recorded.branch_step == own.branch_step:
@@ -497,7 +503,7 @@ class LearnerCallback:
             if stages is not None:
                 finding = stages.revise(recorded, start, finding)
             if finding.doubt:
-                self._record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
+                self._trainer_record.warn(Reason.TRAINER_LENGTH, f"{finding.doubt}; {STAGE_ADVICE}")
             count = continued(recorded, start, finding.role)
         else:
             count = self._begin_count(recorded, start)
@@ -510,12 +516,12 @@ class LearnerCallback:
     def _begin_count(self, of_parent: Count | None, start: Start) -> Count:
         """Returns the count of a data shard's first trainer in this run."""
         choice, is_own = self._branch_schedule, self._branch_schedule == "own"
-        if choice == "auto" and (guess := self._record.guess(FineTuning)):
+        if choice == "auto" and (guess := self._trainer_record.guess(FineTuning)):
             is_own = guess.restarts_trainer(of_parent, start)
         count = begun(of_parent, start, has_own_schedule=is_own)
         has_new_data = of_parent and of_parent.stage == count.stage and not start.is_same_data
         if has_new_data and choice == "auto" and not is_own:
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.SCHEDULE_NOT_FITTED,
                 f"this branch has new data, but continues its parent's schedule, and the trainer "
                 f"is at step {count.step:,}; {OWN_SCHEDULE_ADVICE}",
@@ -525,7 +531,7 @@ class LearnerCallback:
     def _is_discarded(self, step: int) -> bool:
         """Whether a checkpoint is further ahead of a restored run than lost reports explain."""
         recorded = self._recorded
-        if recorded is None or recorded.stage != self._stage or not self._is_run_restored:
+        if recorded is None or recorded.stage != self._trainer_stage or not self._is_run_restored:
             return False
         return step > recorded.step + self.learner.settings.sync_interval
 
@@ -550,12 +556,12 @@ class LearnerCallback:
             f"not at its checkpoint's {own_step:,}"
         )
         if self.learner.status.state_source == "script" and self._is_discarded(own_step):
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.FRESH_STATE,
                 f"{went_back}. It keeps the optimizer state of the discarded steps, because no "
                 "snapshot, checkpoint or peer has another; start it without its checkpoint",
             )
-        elif self._record.is_root:
+        elif self._trainer_record.is_root:
             _LOG.warning(went_back)
 
     def _end_stage(self) -> None:
@@ -601,7 +607,7 @@ class LearnerCallback:
                 is_complete=is_last,
             )
             self._write_count()
-        self._record.report_steps_left(self._steps_left())
+        self._trainer_record.report_steps_left(self._trainer_steps_left())
         learner.step(num_tokens=num_tokens, loss=loss, num_samples=num_samples)
         # Reading `draining` would declare that the script can tell a stop from the end.
         is_over = learner.finished or learner.status.state is State.DRAINING
@@ -610,7 +616,7 @@ class LearnerCallback:
         self._advance()
         return is_over
 
-    def _steps_left(self) -> int | None:
+    def _trainer_steps_left(self) -> int | None:
         if self._max_steps == math.inf:
             return None
         done = self.fleet_steps if self._count is None else self._count.step
@@ -620,7 +626,7 @@ class LearnerCallback:
         """Writes the published parameters into the model, after the trainer's last step."""
         if not self._has_finished_rounds and self.learner.status.state is not State.DRAINING:
             self._has_finished_rounds = True
-            self._record.finish_rounds()
+            self._trainer_record.finish_rounds()
         self.learner.adopt_published()
 
     def saved_to(self, folder: str | os.PathLike[str]) -> None:
@@ -630,14 +636,14 @@ class LearnerCallback:
         run`` names it at the end. Nothing happens before the learner has left, or on other ranks.
         """
         if self._learner is not None:
-            self._record.ending.claim(folder)
+            self._trainer_record.ending.claim(folder)
 
     def _advance(self) -> None:
         """Advances the schedules by one local step, but never past the next global step."""
         global_step = self._progress.global_step
-        if not self._clock.is_at(global_step):
+        if not self._schedule_clock.is_at(global_step):
             self._fit_run()
-        self.fleet_steps: float = self._clock.read(global_step)
+        self.fleet_steps: float = self._schedule_clock.read(global_step)
         count = self._count
         # By the fleet's steps, a delayed trainer would end at a rate of 0.
         is_by_count = self._ends_at_limit and self._follows_count

@@ -168,7 +168,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
         self._end_stage()
         with self.while_joined:
             if args.load_best_model_at_end and state.best_model_checkpoint:
-                self._record.ending.on_changed()
+                self._trainer_record.ending.on_changed()
             else:
                 self._adopt_last()
         self.saved_to(args.output_dir)
@@ -273,7 +273,7 @@ class DilocoCallback(LearnerCallback, TrainerCallback):
                 ["_load_rng_state"],
                 "transformers",
                 without=without,
-                warn=self._record.warn,
+                warn=self._trainer_record.warn,
             ):
                 checkpoint = _calling_variables().get("resume_from_checkpoint")
                 self._until_first_step.callback(trainer._load_rng_state, checkpoint)

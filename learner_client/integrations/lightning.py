@@ -88,7 +88,9 @@ class DilocoCallback(LearnerCallback, Callback):
         self._restore_optimizers = inner_state and partial(
             inner_state.restore, inner_state.capture()
         )
-        self._loop = FitLoop(trainer, self._module("utilities").CombinedLoader, self._record.warn)
+        self._loop = FitLoop(
+            trainer, self._module("utilities").CombinedLoader, self._trainer_record.warn
+        )
         if self.split_data:
             self._split_loaders_of(trainer)
         self._feed: Feed | None = None
@@ -123,7 +125,7 @@ class DilocoCallback(LearnerCallback, Callback):
                 move(config.scheduler, trainer.current_epoch // config.frequency)
         self._continue_plateaus(_schedulers_of(trainer), own)
         if self.is_script_unchanged and trainer.max_epochs == -1 and not self.run_steps:
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.TRAINER_LENGTH,
                 "neither the trainer nor the run has a length, so it trains until it is stopped; "
                 "set max_steps, max_epochs or the run's total_tokens",
@@ -204,10 +206,10 @@ class DilocoCallback(LearnerCallback, Callback):
 
     def _default_count(self) -> Callable[[Any], int | torch.Tensor]:
         """Returns the count that the variable declares, or else that of the samples."""
-        if declared := self._record.options.client.tokens_per_sample.strip():
+        if declared := self._trainer_record.options.client.tokens_per_sample.strip():
             return partial(_tokens_in, declared)
         if total := self.learner.settings.total_tokens:
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.TOKENS_NOT_COUNTED,
                 f"the callback counts samples as tokens, so the run ends after {total:,} samples; "
                 "set DILOCO_TOKENS_PER_SAMPLE to their length, or to the key of a batch that holds "
@@ -255,7 +257,7 @@ class DilocoCallback(LearnerCallback, Callback):
             loader=None if is_reloaded else trainer.train_dataloader,
         )
         if loop.has_restored_loader and count.step > own.step:
-            self._record.warn(
+            self._trainer_record.warn(
                 Reason.DATA_REPLAYED,
                 f"Lightning's checkpoint has set the loader back by {count.step - own.step} steps, "
                 "whose data is trained again; save more often, or start without ckpt_path",

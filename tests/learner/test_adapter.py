@@ -70,3 +70,13 @@ def test_a_rewound_scheduler_repeats_its_rates(make):
 def test_a_stage_must_be_a_number():
     with pytest.raises(UsageError, match="stage is 'two'"):
         LearnerCallback(stage="two")
+
+
+def test_a_subclass_keeps_the_everyday_names_that_the_releases_left_to_it():
+    own = {name: object() for name in ("_record", "_clock", "_stage", "_steps_left")}
+    subclass = type("Own", (LearnerCallback,), own)
+    with subclass(mode="local", settings=make_settings(total_global_steps=8)) as diloco:
+        diloco.join(torch.nn.Linear(4, 4), recover="params")
+        diloco.end_step(8)
+        assert {name: getattr(diloco, name) for name in own} == own
+    assert not own.keys() & vars(LearnerCallback).keys()
