@@ -14,12 +14,12 @@ import logging
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import ray
+from ray.exceptions import RayActorError
 from ray.train import Result, RunConfig, TrainingFailedError
 from ray.train.torch import TorchTrainer
 from ray.util.queue import Queue
@@ -181,10 +181,10 @@ def _run_worker(train: Callable[[], object], endings: Queue) -> object:
             if stop.code != EXIT_TOLD_TO_LEAVE:
                 raise
             endings.put(stop)
-    # After a preemption, Ray would take a return for the end of the training, and an exception for
-    # a failure. It replaces workers that are still there when the node goes.
-    while termination.is_requested() and endings.empty():
-        time.sleep(_POLL_S)
+    if termination.is_requested() and endings.empty():
+        # Ray would take a return for the end of the training, and any other error for a failure.
+        # It also counts a failure if the worker is still there when SIGTERM ends its node.
+        raise RayActorError(error_msg="this worker has stopped for a preemption", preempted=True)
     return result
 
 

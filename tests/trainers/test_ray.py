@@ -109,6 +109,8 @@ def test_each_sample_is_in_the_model_once_after_a_kill_a_preemption_and_a_stop(f
         start_node(fleet, "new-spot", "learner-1", f"--address={HEAD}", "--num-cpus=0")
         run.wait_until(lambda: last.num_steps() > 60, "the workers after the preemption")
     assert fleet.restarts() == {}, "only Ray restarts anything"
+    log = fleet.files.log_of("learner-1").read_text()
+    assert "stopped for a preemption" in log, "workers that wait would race the end of their node"
     assert not fleet.warnings() & {"DATA_NOT_RESUMED", "FRESH_STATE", "FEATURE_DISABLED"}
     assert not list(tmp_path.glob("*.complete"))
 
