@@ -103,6 +103,8 @@ def test_each_sample_is_in_the_model_once_after_a_kill_a_preemption_and_a_stop(f
     script = Path(__file__).with_name("ray_marking.py")
     with fleet.running(*MARKING_RUN, "--", "python", script, NUM_SAMPLES) as run:
         run.wait_until(lambda: killed.num_steps() > 60 and steady.num_steps(), "both sites")
+        # Merging begins only once both sites train, and an earlier kill would lose all those steps.
+        run.wait_until(lambda: fleet.global_step() >= 8, "two syncs")
         os.kill(killed.start(rank=1)["pid"], signal.SIGKILL)  # This uses up the FailureConfig.
         run.wait_until(lambda: preempted.num_steps() > 40, "the workers after the kill")
         spot.stop()
