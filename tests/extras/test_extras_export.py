@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import peft
 import pytest
 import torch
 from tokenizers import Tokenizer, models
@@ -62,6 +61,7 @@ def test_an_export_in_full_precision_is_loaded_in_it(tmp_path):
 
 
 def test_an_adapter_gets_the_tokenizer_and_no_configuration(tmp_path):
+    peft = pytest.importorskip("peft", reason="`make test-lowest` installs none")
     export(tmp_path, peft.get_peft_model(gpt2(), peft.LoraConfig(fan_in_fan_out=True)))
     loaded = AutoTokenizer.from_pretrained(tmp_path / "out")
     assert (loaded.encode("run"), loaded.chat_template) == ([1], "{{ messages }}")
