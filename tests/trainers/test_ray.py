@@ -25,8 +25,9 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 HEAD, HUB = "127.0.0.1:6379", "127.0.0.1:7000"
 FILE_ROWS, NUM_SAMPLES, SYNC_INTERVAL, OVERLAP = 101, 128 * 101, 8, 2
+# With a quorum of one, a step that outlasts the grace window would cost its site a round's samples.
 MARKING_RUN = (
-    "--learners=2", "--quorum=1", "--global-steps=0", "--pace=0.2", "--recipe=fast",
+    "--learners=2", "--quorum=2", "--global-steps=0", "--pace=0.2", "--recipe=fast",
     "--outer-optimizer=sgd", "--merge=average", "--codec-up=fp32", "--codec-down=fp32",
     "--num-fragments=4", f"--sync-interval={SYNC_INTERVAL}", "--recover=checkpoint",
     "--checkpoint-every-s=3", f"--overlap={OVERLAP}",
