@@ -20,6 +20,8 @@ from synchronizer_server.fragments.merger import Merger
 
 SIZE: Final = 1 << 21
 WIDTHS: Final = (1024, 4096)
+REPEATS: Final = 51
+"""The planner takes the medians, which a few slow seconds of a shared machine must not move."""
 RUNS: Final = {
     "nesterov": RunSettings(),
     "cgad": RunSettings(outer_optimizer="cgad", outer_learning_rate=0.001),
@@ -49,7 +51,7 @@ def measure(width: int) -> dict[str, list[float]]:
     """Times rounds of two bf16 pushes to one matrix with this many columns, by repeat."""
     tensor = TensorSpec(name="w", shape=(SIZE // width, width), dtype="float32")
     layout = build_layout([tensor], strategy=Strategy.BALANCED, num_fragments=1, overlap=0)
-    seconds = interleaved({name: round_of(layout, run, 2) for name, run in RUNS.items()})
+    seconds = interleaved({name: round_of(layout, run, 2) for name, run in RUNS.items()}, REPEATS)
     return {name: [1e9 * x / SIZE for x in values] for name, values in seconds.items()}
 
 
