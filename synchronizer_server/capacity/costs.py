@@ -31,7 +31,7 @@ MATRIX_COPIES: Final = 4
 
 MEASURED_PARAMETERS: Final = 100 * 10**6
 MEASURED_LEARNERS: Final = 2
-CPU_NS: Final = {"bf16": 28.4, "int4": 15.6}
+CPU_NS: Final = {"bf16": 24.0, "int4": 13.4}
 """CPU time of a full sync without a standby, by the codec of both directions."""
 
 

@@ -31,7 +31,7 @@ class Cgad(OuterOptimizer):
 
     defaults: ClassVar = {"outer_learning_rate": 0.001, "outer_momentum": 0.9}
     extra_state = ("second_moment",)
-    cpu_ns = 4.5
+    cpu_ns = 11.0
     released_log_key = "adam"
 
     @classmethod

@@ -35,7 +35,7 @@ class Isoloco(OuterOptimizer):
     # A new model first learns how frequent each token is. That is one direction of the output
     # layer, and flattening it away makes every learner's loss jump.
     vocabulary_warm_up = 3
-    cpu_ns = 17.0  # with the default outer_tile
+    cpu_ns = 20.0  # with the default outer_tile
 
     @cached_property
     def _tiling(self) -> Tiling:
