@@ -25,10 +25,13 @@ class UnitCost(NamedTuple):
     cpu_ns: float
 
 
-ALONE: Final = UnitCost(memory_bytes=4.8, cpu_ns=7.6)
-"""A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`."""
+ALONE: Final = UnitCost(memory_bytes=5.0, cpu_ns=7.6)
+"""A learner of one rank in `make bench-island`, which uses `MEASURED_RUN`.
 
-EXCHANGE: Final = UnitCost(memory_bytes=1.7, cpu_ns=10.1)
+The memory is rounded up to the published copy, plus a copy and an update for each round in flight.
+"""
+
+EXCHANGE: Final = UnitCost(memory_bytes=1.4, cpu_ns=10.1)
 """What R ranks together add to `ALONE`: R times the busiest rank's figure, less `ALONE`."""
 
 MEASURED_RUN: Final = RunSettings(codec_up="int4", codec_down="int4")
