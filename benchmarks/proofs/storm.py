@@ -24,7 +24,7 @@ import sys
 import tempfile
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,6 @@ import click
 import torch
 
 from decoupled_diloco.errors import EXIT_TERMINATED
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.chaos.judge import Verdict
 from diloco_fleet.chaos.process.injector import ProcessInjector
 from diloco_fleet.chaos.result import Result, write_result
@@ -68,13 +67,16 @@ def scenario(
         "trainer": {"total_global_steps": 1_000_000, "warmup_steps": 40, **model},
         "fleet": {"pace": pace, "evaluate_every": 25, "device": "cpu"},
     }
+    steady = Hypothesis(rounds_lost=0, uptime=1.0, leader_changes=0)
+    if mtbf_s is None:
+        steady = replace(steady, participation=MIN_PARTICIPATION, measured_h=H_SHARE)
     return Scenario(
         name=name,
         about="",
         duration_s=seconds,
         settle_s=120.0,
         faults=() if mtbf_s is None else (kills(mtbf_s),),
-        steady=Hypothesis(rounds_lost=0, uptime=1.0, leader_changes=0),
+        steady=steady,
         fleet=FleetShape(learners=learners, standby=False, settings=settings),
     )
 
@@ -152,18 +154,10 @@ class Play:
     tokens: float
     losses: Losses
 
-    def problems(self, sync_interval: int) -> list[str]:
+    def problems(self) -> list[str]:
         """Describes each violated guarantee, apart from the loss."""
         num_kills = sum(record.began_s is not None for record in self.storm.records)
-        h = self.quiet.figures.measured_h
-        checks = {
-            "undisturbed: participation is below 0.7": (self.quiet.figures.participation or 0.0)
-            >= MIN_PARTICIPATION,
-            "undisturbed: measured H is not within 20 %": h is not None
-            and abs(h / sync_interval - 1.0) <= H_SHARE,
-            "nobody was killed": num_kills > 0,
-        }
-        found = [problem for problem, fine in checks.items() if not fine]
+        found = [] if num_kills else ["nobody was killed"]
         for result in (self.quiet, self.storm):
             if result.verdict is not Verdict.PASSED:
                 found.append(f"{result.scenario.name}: {result.verdict}")
@@ -198,9 +192,9 @@ def is_within(losses: Sequence[Losses]) -> bool:
     return abs(excess(losses)) <= LOSS_SHARE
 
 
-def problems(plays: Sequence[Play], sync_interval: int) -> list[str]:
+def problems(plays: Sequence[Play]) -> list[str]:
     """Describes each violated guarantee."""
-    found = [what for each in plays for what in each.problems(sync_interval)]
+    found = [what for each in plays for what in each.problems()]
     losses = [each.losses for each in plays]
     if not is_within(losses):
         found.append(f"the loss on equal tokens is {excess(losses):+.1%} off; at most 2 %")
@@ -266,7 +260,7 @@ def main(  # noqa: PLR0917 - click gives them by name
             print_figures(played[-1])
     if len(played) > 1:
         print(f"\nmean of {len(played)} plays: {excess(losses):+.2%}")
-    wrong = problems(played, RunSettings(run_id="storm").sync_interval)
+    wrong = problems(played)
     if write:
         last = played[-1]
         content = {

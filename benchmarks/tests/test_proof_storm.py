@@ -61,6 +61,7 @@ def test_the_fleet_that_is_left_alone_differs_in_nothing_but_the_kills() -> None
     storm = scenario("storm", mtbf_s=20.0, seconds=600.0, learners=4, pace=0.2)
     quiet = scenario("quiet", mtbf_s=None, seconds=600.0, learners=4, pace=0.2)
     assert storm.fleet == quiet.fleet
+    assert (quiet.steady.participation, quiet.steady.measured_h) == (0.7, 0.2)
     assert resolve_shape(storm.fleet, "storm", {}).trainer.value.total_global_steps == 1_000_000
     assert draw_schedule(quiet, 0) == ()
     assert 15 <= len(draw_schedule(storm, 0)) <= 45
