@@ -132,7 +132,6 @@ def main(
 ) -> None:
     if name == "sites" and (only or minutes < math.inf):
         raise click.UsageError("the form sites always runs whole; remove --only and --minutes")
-    form: Suite[Any] = FORMS.get(name) or CONTESTS[name]
     folder, made_with = results or ROOT / FOLDERS[name], _made_with()
     deadline = time.monotonic() + 60.0 * minutes
 
@@ -153,6 +152,7 @@ def main(
                 (folder / "sites.md").write_text(tables, encoding="utf-8")
                 print(f"\n{tables}")
                 return
+            form: Suite[Any] = FORMS.get(name) or CONTESTS[name]
             ledger = Ledger(folder / "runs.jsonl", {k: v.info.hash for k, v in corpora.items()})
             # The tables of a finished form need no data, unless the caller asks about its own.
             for run in runs_left(form, {} if data else ledger.results):

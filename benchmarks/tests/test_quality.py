@@ -7,9 +7,10 @@ from itertools import islice
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 
 from benchmarks.paper.training import Trained, settings_for
-from benchmarks.quality.__main__ import work
+from benchmarks.quality.__main__ import main, work
 from benchmarks.quality.cells import FORMS, cells_of, runs_left, survey
 from benchmarks.quality.optimizer_report import optimizer_markdown
 from benchmarks.quality.optimizers import OPTIMIZERS, SEEDS
@@ -174,3 +175,10 @@ def test_the_tape_of_unequal_sites_has_their_weights(tmp_path, weighting, share)
     pushes = [push for x in Tape(tmp_path / "sites.tape") for push in x.round.contributions]
     small = sum(x.weight for x in pushes if x.learner_id.endswith("1"))
     assert small / sum(x.weight for x in pushes) == pytest.approx(share, rel=0.1)
+
+
+def test_the_form_sites_writes_its_tables_without_a_suite(tmp_path, monkeypatch):
+    monkeypatch.setattr("benchmarks.quality.__main__.write_corpora", lambda *_: {DENSE: None})
+    monkeypatch.setattr("benchmarks.quality.__main__.measure_sites", lambda *_: "| table |")
+    CliRunner().invoke(main, ["--form=sites", f"--results={tmp_path}"], catch_exceptions=False)
+    assert (tmp_path / "sites.md").read_text() == "| table |"
