@@ -157,7 +157,7 @@ class Play:
     def problems(self) -> list[str]:
         """Describes each violated guarantee, apart from the loss."""
         num_kills = sum(record.began_s is not None for record in self.storm.records)
-        found = [] if num_kills else ["nobody was killed"]
+        found = [] if num_kills else ["no learner was killed"]
         for result in (self.quiet, self.storm):
             if result.verdict is not Verdict.PASSED:
                 found.append(f"{result.scenario.name}: {result.verdict}")
