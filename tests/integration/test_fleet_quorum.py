@@ -40,6 +40,12 @@ def quorum_wait(fleet: Fleet) -> dict[str, Any] | None:
     return None
 
 
+def last_journaled_wait(fleet: Fleet) -> str:
+    """The detail of the journal's latest wait for a quorum, or an empty string."""
+    waits = fleet.lines("synchronizer", "wait")
+    return next((wait["detail"] for wait in reversed(waits) if wait["reason"] == "quorum"), "")
+
+
 def test_a_round_needs_every_learner(fleet: Fleet) -> None:
     rounds = fleet.wait_for_rounds(8)
     everybody = {f"learner-{index}" for index in range(4)}
@@ -55,10 +61,9 @@ def test_it_waits_for_the_dead_learner_and_reports_it(fleet: Fleet) -> None:
     fleet.wait_until(lambda: fleet.global_step() >= global_step, "the last round's journal line")
     steps = len(fleet.steps(0))
     fleet.wait_until(lambda: len(fleet.steps(0)) >= steps + 10, "the others to train on")
+    # The status shows a wait at once, but the journal only when it has lasted unusually long.
+    fleet.wait_until(lambda: "not live: learner-2" in last_journaled_wait(fleet), "its line")
     assert fleet.global_step() == global_step, "no round without the quorum"
-    waits = fleet.lines("synchronizer", "wait")
-    told = [wait["detail"] for wait in waits if wait["reason"] == "quorum"]
-    assert "not live: learner-2" in told[-1]
     line = f"round {global_step + 1} has waited"
     fleet.wait_until(
         lambda: any(line in x and ", quorum: " in x for x in fleet.text().splitlines()),
