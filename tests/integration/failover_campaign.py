@@ -152,7 +152,7 @@ def start(folder: Path, num_learners: int, pace: float) -> Fleet:
     return Fleet(
         folder,
         *("--learners", str(num_learners), "--global-steps", "0", "--pace", str(pace)),
-        *("--replication", "one", "--evaluate-every", "1000"),
+        *("--replication", "one", "--evaluate-every", "1000", "--recipe", "fast"),
         settings=small() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
         standby=True,
     )
@@ -244,14 +244,15 @@ def main(*, kills: int, learners: int, rounds: int, pace: float, seed: int, writ
         undisturbed = left_alone(Path(folder) / "undisturbed", learners, pace, rounds)
         chance = random.Random(seed)
         disturbed, found = killed(Path(folder) / "disturbed", learners, pace, kills, chance)
+    run = undisturbed["settings"]["run"]
     about = (
-        f"{learners} learners, pace {pace:g} s, {os.cpu_count()} cores, "
+        f"recipe {run['recipe']}, {learners} learners, pace {pace:g} s, {os.cpu_count()} cores, "
         f"Python {platform.python_version()}, torch {torch.__version__}"
     )
     wrong = problems(found, undisturbed, disturbed, kills)
     print(f"\n{about}")
     print_figures(undisturbed, disturbed)
-    print_evidence(found, undisturbed["settings"]["run"]["lease_timeout_s"] + SLACK_S)
+    print_evidence(found, run["lease_timeout_s"] + SLACK_S)
     if write:
         content = {
             "about": about,
