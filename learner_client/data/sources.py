@@ -23,6 +23,7 @@ from learner_client.private_names import Warn
 _MAX_SOURCES: Final = 32
 _MAX_AHEAD_STEPS: Final = 2048
 """No loader prefetches the samples of this many steps."""
+_CHECKSUM_RANGE: Final = 1 << 32
 _NUM_SLOTS: Final = 64
 _ITERATION: Final = _NUM_SLOTS
 _WORKER_PID: Final = _NUM_SLOTS + 1
@@ -238,6 +239,18 @@ class SourceCounts:
                 "It continues at its count of samples in another order, so this epoch repeats "
                 "some; data_mode = leases avoids that",
             )
+        if old is not None and meter.contents >= _CHECKSUM_RANGE and old.contents != meter.contents:
+            doubt = (
+                "its parts were mixed differently or had other URLs, so samples may be repeated or "
+                "left out"
+                if old.contents
+                else "that count names no files, and may be that of another mixture"
+            )
+            self._warn(
+                Reason.DATA_NOT_RESUMED,
+                f"{meter.name} continues after {old.num_samples:,} samples, but {doubt}; to begin "
+                "at its first sample, give it a name",
+            )
         is_outrun = meter.is_unobserved and meter.num_uncounted > _MAX_AHEAD_STEPS * meter.per_step
         if is_outrun and meter.name not in self._outrun:
             self._outrun.add(meter.name)
@@ -249,9 +262,19 @@ class SourceCounts:
             )
 
 
+def combine_checksums(files: int, mixing: int) -> int:
+    """Returns the ``contents`` of a mixture from two CRC-32s.
+
+    Only the files select the count, because beginning anew after a change of the weights would
+    repeat all the data so far. A change of the mixing gives a warning.
+    """
+    return (mixing + 1) * _CHECKSUM_RANGE + files
+
+
 def _is_of(count: SourceCount, meter: SourceMeter) -> bool:
     are_known = count.contents and meter.contents
-    return count.name == meter.name and (count.contents == meter.contents or not are_known)
+    has_same_files = count.contents % _CHECKSUM_RANGE == meter.contents % _CHECKSUM_RANGE
+    return count.name == meter.name and (has_same_files or not are_known)
 
 
 def _slot() -> int:

@@ -7,11 +7,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-import os
-import zlib
 from collections.abc import Iterator, Mapping
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
@@ -23,13 +20,10 @@ from learner_client.data.prefetching import check_support
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.callback import LearnerCallback
 from learner_client.integrations.shares import SharePlace, check_enough, counts_of, place_of
-from learner_client.private_names import log_warning
+from learner_client.integrations.stream_contents import contents_of
 
 if TYPE_CHECKING:
     import datasets
-
-_MAX_FILES: Final = 16
-"""So many of a stream's files identify it, because each costs a call of the file system."""
 
 
 class FleetBatchSampler(Sampler[list[int]]):
@@ -124,7 +118,8 @@ class ShardedStream(IterableDataset[Any]):
     """Streams a learner's share of the files of a ``datasets.IterableDataset``, repeatedly.
 
     It resumes from a loaded state. Without one, it reads and drops the samples that the steps have
-    consumed from streams of the same files. Loader workers each drop an equal share.
+    consumed from streams of the same files. Loader workers each drop an equal share. A mixture of
+    the same files with other weights or another seed continues too, with a warning.
 
     Args:
         source: the whole unshuffled data set, with at least one file per learner and rank.
@@ -173,7 +168,7 @@ class ShardedStream(IterableDataset[Any]):
             f"ShardedStream {name}" if name else f"ShardedStream of {source.num_shards} files",
             samples_per_step,
             functools.partial(counts_of, learner),
-            contents=0 if name else _contents_of(source),
+            contents=0 if name else contents_of(source),
             is_shared=True,
         )
 
@@ -231,29 +226,3 @@ class ShardedStream(IterableDataset[Any]):
 def check_data_length(learner: Learner | Island, length: int) -> None:
     """Raises ``CONFIG_CONFLICT`` if the run is known to lease epochs of another length."""
     check_length(length, learner.settings.data_length or length)
-
-
-def _contents_of(source: datasets.IterableDataset) -> int:
-    """Returns a checksum of a stream's files that survives their move, or 0 if it shows none."""
-    examples: Any = getattr(source, "_ex_iterable", None)
-    if examples is None:
-        log_warning(
-            Reason.FEATURE_DISABLED,
-            "this version of datasets lacks IterableDataset._ex_iterable, so streams with equally "
-            "many files share one position; give each ShardedStream a name",
-        )
-    while hasattr(examples, "ex_iterable"):  # Each map or filter wraps the one before it.
-        examples = examples.ex_iterable
-    arguments = getattr(examples, "kwargs", {})
-    lists = [arguments["base_files"]] if "base_files" in arguments else arguments.values()
-    shards = [shard for each in lists if isinstance(each, list) for shard in each[:_MAX_FILES]]
-    return zlib.crc32("".join(map(_describe_shard, shards)).encode(errors="replace"))
-
-
-def _describe_shard(shard: Any) -> str:  # noqa: ANN401 - a builder may have any kind
-    if isinstance(shard, str | os.PathLike):
-        path = Path(os.fspath(shard).partition("?")[0])  # The query may hold a passing signature.
-        return f"{path.name} {path.stat().st_size if os.path.isfile(path) else ''}\n"
-    if hasattr(shard, "to_iterable_dataset"):  # A part of a data set that is already loaded.
-        return repr(shard.data.slice(0, 1).to_pylist())
-    return ""
