@@ -39,6 +39,18 @@ def parts_of(scheduler: object) -> list[LRScheduler]:
     return list(scheduler._schedulers)
 
 
+def step_of(scheduler: LRScheduler) -> int:
+    """Returns the steps that a scheduler has taken. A chain leaves the counting to its parts."""
+    if isinstance(scheduler, ChainedScheduler):
+        return next(map(step_of, parts_of(scheduler)), 0)
+    return scheduler.last_epoch
+
+
+def rates_of(optimizer: Optimizer) -> list[float]:
+    """Returns the rate of each parameter group."""
+    return [float(group["lr"]) for group in optimizer.param_groups]
+
+
 def apply_rates(scheduler: LRScheduler) -> None:
     """Sets the optimizer's rates, from which most schedulers compute the next ones."""
     set_rates(scheduler.optimizer, scheduler.get_last_lr())

@@ -48,6 +48,7 @@ from learner_client.island.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider
+from learner_client.services.schedule_driver import ScheduleDriver
 from learner_client.services.spans import has_own_function, stated_span
 from learner_client.services.trainer_record import STAGE_ADVICE
 from learner_client.sync.local import local_settings
@@ -235,6 +236,8 @@ class LearnerCallback:
         self._round_steps = run.sync_interval / len(self.learner.status.versions)
         self._max_steps = math.inf
         self._has_warned_of_limit = False
+        self._driver = ScheduleDriver(may_jump=True)
+        self._schedules: list[tuple[FleetSchedule, float]] = []
         self._followers: list[Callable[[float], None]] = []
         self._has_finished_rounds = False
         is_kept = (
@@ -307,15 +310,12 @@ class LearnerCallback:
                 "the fleet is past the end of this learning-rate schedule, so the learner trains "
                 f"at its final rate; {OWN_SCHEDULE_ADVICE if self.learner.branch_step else remedy}",
             )
-        schedule = FleetSchedule(scheduler, span, run_length)
+        schedule = FleetSchedule(
+            scheduler, span, run_length, driver=self._driver, is_restored=self._is_run_restored
+        )
         self.while_joined.callback(schedule.release)
-
-        def follow(steps: float) -> None:
-            if self.stretch_schedule and self.learner.settings.total_tokens:
-                schedule.run_length = self.run_steps / period
-            schedule.follow(steps / period)
-
-        self.follow_progress(follow)
+        self._schedules.append((schedule, period))
+        schedule.follow(self.fleet_steps / period)
 
     def follow_progress(self, follow: Callable[[float], None]) -> None:
         """Calls a function with ``fleet_steps``, now and in every `end_step` of this join.
@@ -649,6 +649,11 @@ class LearnerCallback:
         is_by_count = self._ends_at_limit and self._follows_count
         if count and is_by_count and (num_left := count.limit - count.late_steps) > 0:
             self.fleet_steps = count.late_steps + count.step * num_left / count.limit
+        for schedule, period in self._schedules:
+            if self.stretch_schedule and self.learner.settings.total_tokens:
+                schedule.run_length = self.run_steps / period
+            schedule.aim(self.fleet_steps / period)
+        self._driver.move()
         for follow in self._followers:
             follow(self.fleet_steps)
 

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import bisect
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Mapping
 from typing import Any, Final
 
-from torch.optim import lr_scheduler as schedulers
 from torch.optim.lr_scheduler import LRScheduler
 
 from learner_client.automatic.schedule_length import inferred_span
-from learner_client.checkpoint.schedulers import parts_of, plain_scheduler, set_rates
+from learner_client.checkpoint.schedulers import plain_scheduler, set_rates
 from learner_client.core.schedule import Span, stretched
-from learner_client.services.spans import is_deepspeeds
+from learner_client.services.schedule_driver import ScheduleDriver, can_follow, rewind
 
-__all__ = ["FleetSchedule", "Span", "can_follow", "move", "span_of", "stretched"]
+__all__ = ["FleetSchedule", "Span", "can_follow", "move", "rewind", "span_of", "stretched"]
 
 _PLATEAU_STATE: Final = (
     *("best", "num_bad_epochs", "cooldown_counter", "last_epoch"),
@@ -22,8 +21,8 @@ _PLATEAU_STATE: Final = (
 )
 """The attributes that ``ReduceLROnPlateau`` changes, and those that transformers' GreedyLR adds."""
 
-_FAR_STEPS: Final = 100
-"""Beyond this many steps, a scheduler with a closed form jumps instead of stepping."""
+_ROUNDING_STEPS: Final = 1e-6
+"""The run's progress can fall by this much through rounding alone."""
 
 
 class FleetSchedule:
@@ -34,16 +33,34 @@ class FleetSchedule:
         span: the schedule's phases, or None for an endless schedule, which is not stretched.
         run_length: the number of steps to stretch the span to, or 0 to keep its length. The
             attribute of this name may be changed later.
+        driver: the one that moves the trainer's other schedulers, if it has several.
+        is_restored: whether the scheduler may have the state of rounds that were discarded.
     """
 
-    def __init__(self, scheduler: LRScheduler, span: Span | None, run_length: float) -> None:
+    def __init__(
+        self,
+        scheduler: LRScheduler,
+        span: Span | None,
+        run_length: float,
+        *,
+        driver: ScheduleDriver | None = None,
+        is_restored: bool = False,
+    ) -> None:
         self._scheduler = scheduler = plain_scheduler(scheduler)
         self._span = span
         self.run_length = run_length
+        self._progress = math.inf if is_restored else 0.0
+        self._driver = driver or ScheduleDriver(may_jump=True)
+        self._driver.add(scheduler)
         self._class = original = type(scheduler)
+
+        def step(*args: Any, **kwargs: Any) -> None:  # noqa: ANN401 - as the scheduler takes them
+            if self._driver.is_moving:
+                original.step(*args, **kwargs)
+
         # The trainers always call step() themselves, so it is disabled in a subclass. An instance
         # attribute would end up in state_dict(), and so in checkpoints.
-        scheduler.__class__ = type(original.__name__, (original,), {"step": _ignore_step})
+        scheduler.__class__ = type(original.__name__, (original,), {"step": step})
 
     def release(self) -> None:
         """Returns control of the scheduler to its trainer."""
@@ -51,16 +68,18 @@ class FleetSchedule:
 
     def follow(self, progress: float) -> None:
         """Sets the rates for the point ``progress`` steps into the run."""
-        target = stretched(progress, self._span, self.run_length)
-        step = int(target if self._span is None else min(target, self._span.length))
-        scheduler, held = self._scheduler, type(self._scheduler)
-        scheduler.__class__ = self._class
-        try:
-            move(scheduler, step)
-        finally:
-            scheduler.__class__ = held
-        if isinstance(scheduler, schedulers.LambdaLR):
-            scheduler.last_epoch = int(target)  # Keep counting past the end, at the final rate.
+        self.aim(progress)
+        self._driver.move()
+
+    def aim(self, progress: float) -> None:
+        """Like `follow`, but takes effect with the driver's next move."""
+        self._driver.aim(
+            self._scheduler,
+            int(stretched(progress, self._span, self.run_length)),
+            last_step=None if self._span is None else int(self._span.length),
+            has_gone_back=progress < self._progress - _ROUNDING_STEPS,
+        )
+        self._progress = progress
 
 
 def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | None:
@@ -74,57 +93,12 @@ def span_of(scheduler: LRScheduler, trainer_steps: int | None = None) -> Span | 
     return inferred_span(plain_scheduler(scheduler), trainer_steps)
 
 
-def can_follow(scheduler: object) -> bool:
-    """Whether a scheduler is a function of a step count, and needs no metric."""
-    scheduler = plain_scheduler(scheduler)
-    if isinstance(scheduler, schedulers.ChainedScheduler):
-        parts = parts_of(scheduler)
-        return bool(parts) and all(map(can_follow, parts))
-    return is_deepspeeds(scheduler) or (
-        isinstance(scheduler, LRScheduler)
-        and not isinstance(scheduler, schedulers.ReduceLROnPlateau)
-        and hasattr(scheduler, "last_epoch")
-    )
-
-
 def move(scheduler: LRScheduler, step: int) -> None:
-    """Moves a scheduler to a step. If it is ahead and cannot rewind, it stays where it is."""
-    if is_deepspeeds(scheduler):
-        if vars(scheduler)["last_batch_iteration"] != step - 1:  # They count from -1.
-            scheduler.step(step - 1)
-        return
-    distance = step - _position(scheduler)
-    # Suppress PyTorch's warning about skipped rates. A late joiner skips them on purpose.
-    scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-    if not 0 <= distance <= _FAR_STEPS and _jump(scheduler, step):
-        return
-    for _ in range(distance):
-        scheduler.step()
-
-
-def rewind(several: Sequence[LRScheduler]) -> None:
-    """Takes a trainer's schedulers back to their first step, from which `move` reaches any."""
-    counting = [x for x in several if can_follow(x) and not is_deepspeeds(x)]
-    for optimizer in {x.optimizer for x in counting}:
-        set_rates(optimizer, [x.get("initial_lr", x["lr"]) for x in optimizer.param_groups])
-        optimizer._opt_called = True  # type: ignore[attr-defined]
-    for scheduler in counting:
-        _take_first_step(scheduler)
-
-
-def _take_first_step(scheduler: LRScheduler) -> None:
-    parts = parts_of(scheduler)
-    if isinstance(scheduler, schedulers.SequentialLR):
-        scheduler.last_epoch = 0
-        parts = parts[:1]  # It starts each further part at that one's milestone.
-    for part in parts:
-        _take_first_step(part)
-    if isinstance(scheduler, schedulers.CosineAnnealingWarmRestarts):
-        scheduler.step(0)
-    elif not parts:
-        scheduler.last_epoch = -1
-        # Where PyTorch has this method, an ordinary step would already decay the rate.
-        getattr(scheduler, "_initial_step", scheduler.step)()
+    """Moves a scheduler to a step once. If it is ahead and cannot jump, it stays where it is."""
+    driver = ScheduleDriver(may_jump=True)
+    driver.add(scheduler)
+    driver.aim(scheduler, step)
+    driver.move()
 
 
 def is_plateau(scheduler: object) -> bool:
@@ -154,34 +128,3 @@ def _given_rate(scheduler: LRScheduler) -> float:
     """No checkpoint changes an optimizer's defaults. A tensor there is the groups' live rate."""
     rate = getattr(scheduler.optimizer, "defaults", {}).get("lr")
     return rate if isinstance(rate, float) else 0.0
-
-
-def _position(scheduler: LRScheduler) -> int:
-    if isinstance(scheduler, schedulers.ChainedScheduler):
-        return _position(parts_of(scheduler)[0])
-    return scheduler.last_epoch
-
-
-def _jump(scheduler: Any, step: int) -> bool:  # noqa: ANN401 - PyTorch has no public way
-    """Jumps a scheduler to a step. Returns False if each rate depends on the previous one."""
-    groups = scheduler.optimizer.param_groups
-    if isinstance(scheduler, schedulers.SequentialLR) and parts_of(scheduler):
-        index = bisect.bisect(scheduler._milestones, step)
-        part = scheduler._schedulers[index]
-        if not _jump(part, step - [0, *scheduler._milestones][index]):
-            return False
-        scheduler.last_epoch, scheduler._last_lr = step, part.get_last_lr()
-    elif isinstance(scheduler, schedulers.LambdaLR | schedulers.OneCycleLR):
-        scheduler.last_epoch = step - 1
-        scheduler.step()
-    elif hasattr(scheduler, "_get_closed_form_lr") and len(scheduler.base_lrs) == len(groups):
-        scheduler.last_epoch = step
-        scheduler._last_lr = scheduler._get_closed_form_lr()
-        set_rates(scheduler.optimizer, scheduler._last_lr)
-    else:
-        return False
-    return True
-
-
-def _ignore_step(*_: object, **__: object) -> None:
-    """Replaces ``step`` while the fleet's progress drives the scheduler."""

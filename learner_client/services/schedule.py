@@ -8,13 +8,20 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, Protocol, SupportsFloat
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.endings import OWN_SCHEDULE_ADVICE, RunProgress
-from learner_client.checkpoint.schedulers import apply_rates, plain_scheduler, set_rates
+from learner_client.checkpoint.schedulers import (
+    apply_rates,
+    plain_scheduler,
+    rates_of,
+    set_rates,
+    step_of,
+)
 from learner_client.core.schedule import Span, position_of
+from learner_client.services.schedule_driver import ScheduleDriver, can_follow
 from learner_client.services.spans import stated_span
 
 _BRANCH_MARK: Final = "diloco_branch_step"
@@ -63,13 +70,14 @@ class GlobalSchedule:
         self.branches: BranchGuess | None = None
         self._left_at: list[int] | None = None
         self._step = 0
-        self._first_states: list[tuple[LRScheduler, dict[str, Any]]] = []
+        self._driver = ScheduleDriver(may_jump=False)
         for each in self._schedulers:
-            if isinstance(each, ReduceLROnPlateau) or not hasattr(each, "last_epoch"):
+            is_chain = isinstance(each, ChainedScheduler) and can_follow(each)
+            if isinstance(each, ReduceLROnPlateau) or not (is_chain or hasattr(each, "last_epoch")):
                 raise UsageError(
                     Reason.CONFIG_INVALID,
                     f"{type(each).__name__} cannot follow the global step; give a scheduler that "
-                    "counts its steps and needs no metric, and those of a chain as a list",
+                    "counts its steps and needs no metric",
                 )
         is_count = isinstance(num_steps, SupportsFloat) and 1 <= float(num_steps) < math.inf
         if num_steps is not None and not (self._schedulers and is_count):
@@ -101,11 +109,11 @@ class GlobalSchedule:
         has_ended = not self._is_own and 0 < (self._stated_steps or 0) <= step
         for scheduler, created in self._created:
             is_parents = getattr(scheduler, _BRANCH_MARK, 0) != first
-            if is_parents and (self._is_own or self._restarts(scheduler, scheduler.last_epoch)):
+            if is_parents and (self._is_own or self._restarts(scheduler, step_of(scheduler))):
                 scheduler.load_state_dict(dict(created))
                 apply_rates(scheduler)
             elif is_parents and (span := stated_span(scheduler)):
-                has_ended |= 0 < span.length <= scheduler.last_epoch
+                has_ended |= 0 < span.length <= step_of(scheduler)
             setattr(scheduler, _BRANCH_MARK, first)
         if has_ended:
             return f"its schedule has ended before this branch began; {OWN_SCHEDULE_ADVICE}"
@@ -156,7 +164,7 @@ class GlobalSchedule:
         return int(position_of(progress, length=length or 0))
 
     def follow(self, target: int) -> None:
-        """Moves the schedulers to a step, but never before their position at the join.
+        """Moves the schedulers to a step. If they joined ahead of the run, they wait for it there.
 
         Raises:
             UsageError: ``CONFIG_CONFLICT`` if other code has stepped a scheduler.
@@ -170,15 +178,14 @@ class GlobalSchedule:
                 "of the loop"
             )
         if self._left_at is None:
-            own = (x for x in self._schedulers if isinstance(x, LRScheduler))
-            self._first_states = [(x, x.state_dict()) for x in own]
             self._drop_loaded_rates(target)
-        if target < self._step:  # The run was restored from a snapshot.
-            self._rewind()
+            self._driver = self._create_driver()
+        # Schedulers that still wait for the run have taken none of the discarded steps.
+        has_gone_back = target < self._step and min(self._positions()) <= self._step
+        for scheduler in self._schedulers:
+            self._driver.aim(scheduler, target, has_gone_back=has_gone_back)
+        self._driver.move()
         self._step = target
-        # One step at a time: most schedulers compute a rate from the one before.
-        for step in range(min(self._positions()), target):
-            self._take_step(step)
         self._left_at = self._positions()
 
     def _drop_loaded_rates(self, target: int) -> None:
@@ -187,40 +194,39 @@ class GlobalSchedule:
         A script may load its optimizer and not its schedulers, which would then decay those rates a
         second time. Any other rate is the script's choice, and stays.
         """
-        if not target or any(self._positions()) or len(self._first_states) < len(self._schedulers):
+        have_states = all(isinstance(scheduler, LRScheduler) for scheduler in self._schedulers)
+        if not target or any(self._positions()) or not have_states:
             return
         loaded = self._rates()
         if {x.optimizer: x.get_last_lr() for x in self._schedulers} == loaded:
             return
-        self._rewind()
+        for scheduler in self._schedulers:
+            apply_rates(scheduler)
+        trial = self._create_driver()
         is_on_schedule = False
-        for step in range(target):
-            self._take_step(step)
+        for step in range(1, target + 1):
+            for scheduler in self._schedulers:
+                trial.aim(scheduler, step)
+            trial.move()
             if is_on_schedule := self._rates() == loaded:
                 break
-        self._rewind()
+        trial.reset()
         if not is_on_schedule:
             for optimizer, rates in loaded.items():
                 set_rates(optimizer, rates)
 
-    def _rewind(self) -> None:
-        for scheduler, state in self._first_states:
-            scheduler.load_state_dict(dict(state))
-            apply_rates(scheduler)
-
-    def _take_step(self, step: int) -> None:
+    def _create_driver(self) -> ScheduleDriver:
+        # Without jumps, the rates have the bits of a plain loop, and one that the script set stays.
+        driver = ScheduleDriver(may_jump=False)
         for scheduler in self._schedulers:
-            if scheduler.last_epoch <= step:
-                # Suppress PyTorch's warning about skipped rates for a late joiner.
-                scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-                scheduler.step()
+            driver.add(scheduler)
+        return driver
 
     def _rates(self) -> dict[Optimizer, list[float]]:
-        optimizers = (x.optimizer for x in self._schedulers)
-        return {x: [float(group["lr"]) for group in x.param_groups] for x in optimizers}
+        return {each.optimizer: rates_of(each.optimizer) for each in self._schedulers}
 
     def _positions(self) -> list[int]:
-        return [scheduler.last_epoch for scheduler in self._schedulers]
+        return [step_of(scheduler) for scheduler in self._schedulers]
 
 
 def _conflict(message: str) -> UsageError:

@@ -301,12 +301,8 @@ def test_schedulers_that_would_fall_out_of_phase_are_refused():
         scheduler.step()
         with pytest.raises(UsageError, match="out of the loop"):
             descend(model, optimizer)
-    chain = lr_scheduler.ChainedScheduler([scheduler])
-    for unfit in (lr_scheduler.ReduceLROnPlateau(optimizer), chain):
-        with pytest.raises(
-            UsageError, match=r"^CONFIG_INVALID: (ChainedScheduler|ReduceLROnPlateau)"
-        ):
-            alone(model, scheduler=unfit)
+    with pytest.raises(UsageError, match=r"^CONFIG_INVALID: ReduceLROnPlateau"):
+        alone(model, scheduler=lr_scheduler.ReduceLROnPlateau(optimizer))
 
 
 FORKING = """
