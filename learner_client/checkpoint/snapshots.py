@@ -27,6 +27,7 @@ from learner_client.checkpoint import locations
 from learner_client.checkpoint.outline import json_from
 from learner_client.checkpoint.rank_files import remove_leftovers
 from learner_client.checkpoint.training_state import TrainingState, read_label, save_training_state
+from learner_client.core.origin import Origin
 from learner_client.core.progress import ProgressMeter
 from learner_client.core.snapshots import SnapshotMarks
 from learner_client.transport.runtime import Runtime
@@ -42,7 +43,7 @@ class SnapshotDirectory:
             ``s3://bucket/run``.
         keep: how many of a learner's newest checkpoints to keep. Use None if the synchronizer
             shares the directory (``STORE/snapshots``) and prunes it. Files of other learners and
-            other runs are never removed.
+            other runs are never removed. Those that a restore has discarded go first.
 
     Raises:
         UsageError: CONFIG_INVALID for a malformed URL, or if the package for its scheme is missing.
@@ -84,14 +85,28 @@ class SnapshotDirectory:
 
     def _prune(self, newest: SnapshotName, learner_id: str, run_uid: str, keep: int) -> None:
         names = names_among(locations.folders_in(self._path))
-        parts = (self.part(name, learner_id) for name in names if name <= newest)
-        ours = [x for x in parts if locations.exists(x) and read_label(x).origin.run_uid == run_uid]
-        for part in ours[:-keep]:
+        parts = {name: self.part(name, learner_id) for name in names if name <= newest}
+        origins = {name: read_label(x).origin for name, x in parts.items() if locations.exists(x)}
+        ours = [name for name, origin in origins.items() if origin.run_uid == run_uid]
+        # A private folder has no marks, but each checkpoint names the restore before it.
+        valid: list[SnapshotName] = []
+        for name in reversed(ours):
+            if not any(_is_discarded(name, origins[later]) for later in valid):
+                valid.append(name)
+        ours.sort(key=lambda name: name in valid)
+        for part in (parts[name] for name in ours[:-keep]):
             remove_leftovers(part, keep="")
             locations.remove([locations.with_ending(part, USED_SUFFIX), part])
             if isinstance(part, Path):
                 with contextlib.suppress(OSError):  # Other learners still have files there.
                     part.parent.rmdir()
+
+
+def _is_discarded(name: SnapshotName, run: Origin) -> bool:
+    """Whether a run's last restore went back past a snapshot."""
+    if not run.restored_snapshot:
+        return False
+    return name > SnapshotName.parse(run.restored_snapshot) and name.term < run.restored_term
 
 
 class SnapshotExchange:

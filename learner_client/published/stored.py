@@ -20,6 +20,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import records
 from decoupled_diloco.storage import store_format as names
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.discard_marks import read_marks
 from decoupled_diloco.storage.files import storage_errors
 from decoupled_diloco.storage.range_files import StoredShards
 from decoupled_diloco.storage.records import RecordFile, StoredRound
@@ -64,6 +65,8 @@ def open_stored(path: Path) -> Iterator[PublishedModel]:
 def newest_snapshot(folder: _Place, complete: Sequence[_Place]) -> _Place:
     """Returns the last of a folder's complete snapshots, which are given oldest first.
 
+    It passes over those that a restore has discarded.
+
     Raises:
         UsageError: SNAPSHOT_NOT_FOUND; RUN_MISMATCH for a folder that several runs have used.
     """
@@ -80,7 +83,16 @@ def newest_snapshot(folder: _Place, complete: Sequence[_Place]) -> _Place:
             f"{folder} holds snapshots of several runs; give one snapshot, such as {complete[-1]}",
             path=folder,
         )
-    return complete[-1]
+    for snapshot in reversed(complete):
+        if not read_marks(snapshot):
+            return snapshot
+        _LOG.warning("%s is passed over, because a restore has discarded it", snapshot)
+    raise UsageError(
+        Reason.SNAPSHOT_NOT_FOUND,
+        f"a restore has discarded every snapshot at {folder}; to read one all the same, give its "
+        f"own location, such as {complete[-1]}",
+        path=folder,
+    )
 
 
 def _open_snapshot(path: Path, files: ExitStack) -> PublishedModel:

@@ -11,7 +11,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.storage.records import DAMAGE
-from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.storage.snapshots import SnapshotName, line_of
 from decoupled_diloco.v1 import admin_pb2, types_pb2
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.curves import Curves
@@ -96,8 +96,10 @@ class SnapshotCoordinator:
         except DilocoError as error:
             self._warn(f"snapshots will fail until this is fixed: {error.message}")
             return
-        if complete and self.complete is None:
-            self.complete = complete[-1].name
+        line = line_of(deps.claim.term)
+        valid = [manifest.name for manifest in complete if not manifest.is_discarded(line)]
+        if valid and self.complete is None:
+            self.complete = valid[-1]
 
     # -- requests and markers ----------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from typing import Any
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects, presence
+from decoupled_diloco.storage.discard_marks import MARK_SUFFIX
 from decoupled_diloco.storage.run_identity import (
     INHERITED_TOKENS_KEY,
     Parent,
@@ -92,7 +93,7 @@ def branch_stores(
     if not present:  # Otherwise the branch's other synchronizer has made the copy.
         _copy(folder, own / str(manifest.name), files)
     result = restore_stores(paths, run_id, snapshots, str(manifest.name), skip_data)
-    return dataclasses.replace(result, parent=parent)
+    return dataclasses.replace(result, parent=parent, was_discarded=manifest.is_discarded())
 
 
 def parent_snapshot(source: Location, choice: str) -> Manifest:
@@ -206,7 +207,7 @@ def _copy(source: Location, target: Location, replaced: Mapping[str, bytes]) -> 
 
 def _write_files(source: Location, target: Location, replaced: Mapping[str, bytes]) -> None:
     for name in _names(source):
-        if name not in replaced and not name.endswith((USED_SUFFIX, ".tmp")):
+        if name not in replaced and not name.endswith((USED_SUFFIX, MARK_SUFFIX, ".tmp")):
             _write(target / name, _blocks(source / name))
     if MANIFEST not in _names(source):  # Pruning removes it first.
         raise UsageError(

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.discard_marks import remove_mark, write_mark
 from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import SnapshotName, first_term_of_new_line, line_of
 from decoupled_diloco.storage.store_format import record_name
@@ -53,7 +54,9 @@ class RestoreResult:
         skipped_steps: by fixed data shard, the inner steps whose data is skipped; None if none is.
         unrecorded: those of these shards whose position is only a local step.
         parent: the run from which it was copied, if this restore began a branch.
-        later: the newest snapshot of the discarded rounds, if they have one.
+        later: a newer snapshot that ``latest`` still selects, because it has no mark.
+        discarded: the newer snapshots that this restore or an earlier one has marked.
+        was_discarded: whether an earlier restore had discarded the restored snapshot.
     """
 
     manifest: Manifest
@@ -65,6 +68,8 @@ class RestoreResult:
     unrecorded: tuple[int, ...] = ()
     parent: Parent | None = None
     later: SnapshotName | None = None
+    discarded: tuple[SnapshotName, ...] = ()
+    was_discarded: bool = False
 
     def describe(self) -> str:
         """Returns a summary for the user."""
@@ -87,9 +92,14 @@ class RestoreResult:
                 f"restored snapshot {self.manifest.name} as term {self.term}: the earlier "
                 "snapshots are never pruned, because the original run may still need them"
             )
+        if self.was_discarded:
+            summary += ". It holds rounds that an earlier restore had discarded"
+        if self.discarded:
+            names = ", ".join(map(str, self.discarded))
+            summary += f". Discarded snapshots, which `latest` passes over: {names}"
         if self.later is not None:
             summary += (
-                f". Snapshot {self.later} of the discarded rounds remains the latest, so run "
+                f". Snapshot {self.later} remains the latest, so run "
                 "`diloco snapshot` once the fleet trains again"
             )
         if self.skipped_steps is not None:
@@ -122,26 +132,31 @@ class _Newest(NamedTuple):
     shards: Mapping[int, ShardPosition]
 
 
-def choose(manifests: Sequence[Manifest], choice: str) -> Manifest:
+def choose(manifests: Sequence[Manifest], choice: str, line: int | None = None) -> Manifest:
     """Returns the snapshot that ``choice`` selects.
 
     Args:
         manifests: the complete snapshots, oldest first.
         choice: ``latest``, a name (``TERM.STEP``), or a global step. A step selects the snapshot of
-            the newest term that has one there.
+            the newest term that has one there, and a discarded one only if there is no other.
+            ``latest`` never selects a discarded one.
+        line: see `Manifest.is_discarded`.
 
     Raises:
         DilocoError: SNAPSHOT_NOT_FOUND, or CONFIG_INVALID for a malformed name.
     """
     if choice == LATEST:
-        found = list(manifests)
+        found = [m for m in manifests if not m.is_discarded(line)]
     elif choice.isascii() and choice.isdecimal():
         found = [m for m in manifests if m.name.global_step == int(choice)]
+        found.sort(key=lambda m: not m.is_discarded(line))
     else:
         name = SnapshotName.parse(choice)
         found = [m for m in manifests if m.name == name]
     if not found:
-        there = ", ".join(str(m.name) for m in manifests) or "none"
+        note = " (discarded; give its name to take it)"
+        names = (f"{m.name}{note if m.is_discarded(line) else ''}" for m in manifests)
+        there = ", ".join(names) or "none"
         raise UsageError(
             Reason.SNAPSHOT_NOT_FOUND,
             f"there is no complete snapshot {choice}; there are: {there}",
@@ -156,7 +171,8 @@ def restore_snapshot(
     """Makes a snapshot the state of the run, from which the synchronizer next starts.
 
     If a run has several stores, restore all of them with the same term. A store that was left out
-    could otherwise be elected and continue from the discarded rounds.
+    could otherwise be elected and continue from the discarded rounds. `restore_stores` does that,
+    and also marks the discarded snapshots in their folder.
 
     Args:
         store: a store of the run that no synchronizer is using.
@@ -180,7 +196,10 @@ def _plan(manifests: Sequence[Manifest], choice: str, highest_term: int) -> tupl
     """
     own = [x for x in manifests if highest_term and x.name.line <= line_of(highest_term)]
     is_named = any(choice == str(x.name) for x in manifests)
-    manifest = choose(own if own and not is_named else manifests, choice)
+    if own and not is_named:
+        manifest = choose(own, choice, line_of(highest_term))
+    else:
+        manifest = choose(manifests, choice)
     if manifest not in own:
         return manifest, first_term_of_new_line([highest_term, *(x.name.term for x in manifests)])
     if len(own) < len(manifests):
@@ -266,7 +285,6 @@ def restore_stores(
         highest_term = max(store.highest_term() for store in stores)
         location = snapshots or paths[0] / SNAPSHOTS
         manifests = complete_snapshots(location)
-        names = [x.name for x in manifests]
         if choice == LATEST:
             manifests = _going_back(manifests, SnapshotName(*StorePaths(paths[0], 0).newest()))
         manifest, term = _plan(manifests, choice, highest_term)
@@ -284,14 +302,41 @@ def restore_stores(
         # A store that lags has discarded less, but must continue at the same sample.
         newest = _newest_in(stores[0], manifest)
         result, *_ = [_restore(store, manifest, term, skip_data, newest) for store in stores]
+    # A restore that begins a new line discards nothing, because the original may still be training.
+    if highest_term and line_of(term) == line_of(highest_term):
+        for place in [snapshots] if snapshots else [path / SNAPSHOTS for path in paths]:
+            _mark_discarded(place, manifest.name, line_of(term))
     _snapshots_at(location).mark_unused(manifest.name)
-    later = (x for x in names if x > manifest.name and x.line == line_of(term))
-    return dataclasses.replace(result, later=max(later, default=None))
+    return _add_newer_snapshots(result, complete_snapshots(location))
+
+
+def _mark_discarded(location: Path | Url, restored: SnapshotName, line: int) -> None:
+    """Marks the snapshots that cannot precede the restored one, and revives that one."""
+    try:
+        remove_mark(location / str(restored), line)
+        for name in (manifest.name for manifest in complete_snapshots(location)):
+            if name.line <= line and (name > restored or name.global_step > restored.global_step):
+                write_mark(location / str(name), line)
+    except DilocoError as error:  # The stores have gone back, so the restore itself holds.
+        logger.warning("the discarded snapshots could not be marked: %s", error.message)
+
+
+def _add_newer_snapshots(result: RestoreResult, manifests: Sequence[Manifest]) -> RestoreResult:
+    """Returns a result that also says what has become of the snapshots after the restored one."""
+    line = line_of(result.term)
+    newer = [m for m in manifests if m.name > result.manifest.name and m.name.line <= line]
+    return dataclasses.replace(
+        result,
+        later=max((m.name for m in newer if not m.is_discarded(line)), default=None),
+        discarded=tuple(m.name for m in newer if m.is_discarded(line)),
+        was_discarded=result.manifest.is_discarded(line),
+    )
 
 
 def _going_back(manifests: list[Manifest], newest: SnapshotName) -> list[Manifest]:
     """Leaves out the snapshot of a store's final model, which would restore nothing earlier."""
-    return [x for x in manifests if not (x.is_final and x.name == newest)] or manifests
+    others = [x for x in manifests if not (x.is_final and x.name == newest)]
+    return manifests if all(x.is_discarded(newest.line) for x in others) else others
 
 
 def complete_snapshots(location: Path | Url) -> list[Manifest]:

@@ -20,6 +20,8 @@ class Manifest:
         versions: the cut's versions, abbreviated for display. The record has them in full.
         participants: incarnation of every learner whose checkpoint it includes.
         left_out: why the other learners that were live at the cut are not in it.
+        discarded_by: the lines of the run that have gone back past it. Marks beside the manifest's
+            file hold this, since that file never changes.
     """
 
     name: SnapshotName
@@ -28,6 +30,11 @@ class Manifest:
     versions: tuple[str, ...]
     participants: Mapping[str, Incarnation]
     left_out: Mapping[str, str]
+    discarded_by: frozenset[int] = frozenset()
+
+    def is_discarded(self, line: int | None = None) -> bool:
+        """Whether a line, or one before it, has gone back past it. None stands for the newest."""
+        return any(line is None or other <= line for other in self.discarded_by)
 
     @property
     def is_final(self) -> bool:

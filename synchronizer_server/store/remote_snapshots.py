@@ -15,6 +15,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage import objects
+from decoupled_diloco.storage.discard_marks import remove_mark
 from decoupled_diloco.storage.run_identity import check_own, uid_at
 from decoupled_diloco.storage.snapshots import (
     MANIFEST,
@@ -76,14 +77,15 @@ class RemoteSnapshots:
         else:
             objects.check_writable(self.url)
 
-    def claim(self, name: SnapshotName, run_id: str, staging: Path) -> list[SnapshotName]:
+    def claim(self, name: SnapshotName, run_id: str, staging: Path) -> list[Manifest]:
         """Prepares the folder of a pinned snapshot for writing, and returns the other snapshots.
 
         Raises:
             UsageError: RUN_MISMATCH if the URL belongs to another run.
         """
-        others = [x.name for x in self.complete(run_id, staging / str(name)) if x.name != name]
+        others = [x for x in self.complete(run_id, staging / str(name)) if x.name != name]
         objects.remove([self.url / str(name) / MANIFEST])  # A store's backup may repeat a name.
+        remove_mark(self.url / str(name), name.line)
         return others
 
     def upload(
@@ -116,7 +118,7 @@ class RemoteSnapshots:
             raise _abandoned()
         check_written(source, folder)
         objects.write(folder / MANIFEST, [encode_manifest(manifest)])
-        kept = retained([*others, name], keep, source)
+        kept = retained([*others, manifest], keep, source)
         try:
             for old in self._names():
                 # An incomplete snapshot with a later name may be another leader's upload.
@@ -152,8 +154,9 @@ class RemoteSnapshots:
         return names_among(objects.folders(self.url))
 
     def _manifest(self, name: SnapshotName) -> Manifest | None:
-        url = self.url / str(name) / MANIFEST
-        return manifest_in(name, objects.read(url) if objects.exists(url) else None)
+        folder = self.url / str(name)
+        url = folder / MANIFEST
+        return manifest_in(folder, objects.read(url) if objects.exists(url) else None)
 
 
 def _until(stop: threading.Event, path: Path) -> Iterator[bytes]:

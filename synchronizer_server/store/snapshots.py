@@ -10,12 +10,14 @@
     PATH/snapshots/TERM.STEP/curves.json                      training losses and evaluations
     PATH/snapshots/TERM.STEP/LEARNER.safetensors              checkpoints of learners on this disk
     PATH/snapshots/TERM.STEP/manifest.json                    written last; marks it complete
+    PATH/snapshots/TERM.STEP/line-0.discarded                 if a restore went back past it
 
 Files of the store are never changed, only replaced, so a link to one is as good as a copy.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import logging
 import os
@@ -29,6 +31,7 @@ from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.storage import presence
 from decoupled_diloco.storage.buffer_sets import BufferSet
+from decoupled_diloco.storage.discard_marks import read_marks, remove_mark
 from decoupled_diloco.storage.fragment_log import FileId, UnusableFileError
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.run_identity import check_own, is_foreign, uid_at
@@ -110,6 +113,7 @@ class DiskSnapshots:
         self.check_owner()
         directory = self._directory(name)
         make_directory(directory)
+        remove_mark(directory, name.line)  # A store's backup may repeat a name.
         # First, because the buffers may be replaced while the fragments are copied.
         if presence.exists(self._paths.buffers):
             _link(self._paths.buffers, directory / BUFFERS_FILE)
@@ -131,8 +135,7 @@ class DiskSnapshots:
         directory = self._directory(manifest.name)
         check_written(directory, directory)
         write_durably(directory / MANIFEST, encode_manifest(manifest))
-        complete = [found.name for found in self.complete()]
-        kept = retained(complete, keep, directory)
+        kept = retained(self.complete(), keep, directory)
         # If this call has hung across a failover, a later name may be the new leader's.
         self._remove_all(x for x in self._own_names() if x not in kept and x < manifest.name)
 
@@ -165,10 +168,8 @@ class DiskSnapshots:
         Raises:
             DilocoError: ``STORAGE_FAILED``.
         """
-        found = (
-            manifest_in(name, read_if_exists(self._directory(name) / MANIFEST))
-            for name in self._names()
-        )
+        folders = map(self._directory, self._names())
+        found = (manifest_in(folder, read_if_exists(folder / MANIFEST)) for folder in folders)
         return [manifest for manifest in found if manifest is not None]
 
     def read(self, name: SnapshotName, run_id: str) -> tuple[Envelope, Mapping[int, FragmentState]]:
@@ -263,17 +264,19 @@ class DiskSnapshots:
                 logger.warning("snapshot %s could not be removed yet: %s", name, error.message)
 
 
-def manifest_in(name: SnapshotName, data: bytes | None) -> Manifest | None:
+def manifest_in(folder: Path | Url, data: bytes | None) -> Manifest | None:
     """Decodes a snapshot's manifest; None if it is missing, another's, or damaged and logged."""
     try:
         manifest = None if data is None else decode_manifest(data)
     except DilocoError as error:
-        logger.warning("snapshot %s cannot be used: %s", name, error.message)
+        logger.warning("snapshot %s cannot be used: %s", folder.name, error.message)
         return None
-    return manifest if manifest and manifest.name == name else None
+    if manifest is None or str(manifest.name) != folder.name:
+        return None
+    return dataclasses.replace(manifest, discarded_by=read_marks(folder))
 
 
-def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[SnapshotName]:
+def retained(complete: Iterable[Manifest], keep: int, pinned: Path) -> set[SnapshotName]:
     """Returns the snapshots that stay: the one in ``pinned``, and the newest ``keep`` of its line.
 
     Those of a history that a restore has discarded count as the oldest. Otherwise they would
@@ -281,10 +284,19 @@ def retained(complete: Iterable[SnapshotName], keep: int, pinned: Path) -> set[S
     """
     new = SnapshotName.parse(pinned.name)
     record = _record_in(pinned).record
-    names = sorted(name for name in complete if name.line == new.line)
+    is_valid = {
+        manifest.name: not manifest.is_discarded(new.line)
+        for manifest in complete
+        if manifest.name.line == new.line
+    }
+    # The last restore may have left no marks: it could not write them, or its release had none.
     if (went_back := record.data.went_back) is not None:
-        restored, term = SnapshotName.parse(went_back.snapshot), went_back.term
-        names.sort(key=lambda name: name <= restored or name.term >= term)
+        restored = SnapshotName.parse(went_back.snapshot)
+        for name in is_valid:
+            is_valid[name] &= name <= restored or name.term >= went_back.term
+        if restored in is_valid:
+            is_valid[restored] = True
+    names = sorted(is_valid, key=lambda name: (is_valid[name], name))
     return {*names[-keep:], new}
 
 

@@ -14,6 +14,7 @@ from decoupled_diloco.storage.snapshots import SnapshotName, part_name
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner
 from learner_client.checkpoint.files import write_slices
+from learner_client.checkpoint.outline import json_tensor
 from learner_client.checkpoint.saved_state import ResumePoint, saved_state_from
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.training_state import TrainingState, load_training_state
@@ -241,6 +242,11 @@ async def test_a_private_snapshot_directory_prunes_old_checkpoints(tmp_path, sch
     own.write(SnapshotName(2, 7), "a/b", state)
     left = sorted(str(p.relative_to(tmp_path / "own")) for p in (tmp_path / "own").rglob("*.s*"))
     assert left == ["1.1000/a%2Fb.safetensors", "1.900/c.safetensors", "2.7/a%2Fb.safetensors"]
+    state.learner["origin"] = json_tensor(
+        {"run_uid": "", "restored_snapshot": "1.1000", "restored_term": 3}
+    )
+    own.write(SnapshotName(3, 1001), "a/b", state)
+    assert {part.parent.name for part in (tmp_path / "own").glob("*/a*")} == {"1.1000", "3.1001"}
 
 
 async def test_directory_and_state_go_together() -> None:

@@ -170,7 +170,7 @@ async def test_a_restore_is_remembered_and_done_once(tmp_path, snapshots):
     (marker := tmp_path / "snapshots" / good / "a.safetensors.used").touch()
     summary = restore_once(store)
     assert summary.startswith(f"restored snapshot {good} as term 2")
-    assert f"Snapshot {discarded} of the discarded rounds remains the latest" in summary
+    assert f"`latest` passes over: {discarded}" in summary
     assert not marker.exists()
     origin, later = await take(1)
     assert origin.run_uid == first.run_uid

@@ -1,0 +1,125 @@
+"""A rollback marks the snapshots that it discards, and so outlives the store."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import threading
+
+import pytest
+
+from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.storage.snapshots import SnapshotName
+from decoupled_diloco.values.urls import Url
+from diloco_fleet.local.restore import list_snapshots
+from learner_client import load_published
+from synchronizer_server.node import restore
+from synchronizer_server.node.branch import branch_stores, parent_snapshot
+from synchronizer_server.store import DiskStore
+from synchronizer_server.store.manifest import Manifest
+from synchronizer_server.store.remote_snapshots import STAGING, RemoteSnapshots
+from tests.support.learner.published_kit import StoredRun, tied_model
+from tests.support.synchronizer.store_scenario import RUN
+
+
+class Run:
+    """A stopped run with the snapshots 1.2 and 1.4."""
+
+    def __init__(self, folder, *, is_url):
+        self.folder = folder
+        self.snapshots = Url(f"file://{folder}/snapshots") if is_url else folder / "snapshots"
+        stored = StoredRun(folder / "store", tied_model(), snapshots=folder / "snapshots")
+        with contextlib.closing(stored.store):
+            for _ in range(2):
+                stored.advance(2).snapshot()
+
+    def restore(self, choice, store="store"):
+        return restore.restore_store(self.folder / store, RUN, self.snapshots, choice)
+
+    def take_snapshot(self, keep):
+        is_url = isinstance(self.snapshots, Url)
+        pinned = self.folder / "store" / STAGING if is_url else self.snapshots
+        with contextlib.closing(DiskStore(self.folder / "store", RUN, snapshots=pinned)) as store:
+            record, _ = store.load()
+            store.pin(store.cut())
+            name = SnapshotName(record.term, record.global_step)
+            manifest = Manifest(
+                name=name, run_id=RUN, group=0, versions=(), participants={}, left_out={}
+            )
+            if is_url:
+                RemoteSnapshots(self.snapshots).upload(manifest, pinned, keep, threading.Event())
+            else:
+                store.keep_snapshot(manifest, keep)
+
+    def list_marks(self):
+        return {line.split()[0]: "discarded" in line for line in list_snapshots(self.snapshots)}
+
+
+@pytest.fixture(params=["folder", "url"])
+def run(request, tmp_path):
+    return Run(tmp_path, is_url=request.param == "url")
+
+
+def test_a_revival_a_branch_and_an_export_pass_over_a_discarded_snapshot(run):
+    run.restore("1.2")
+    assert run.list_marks() == {"1.2": False, "1.4": True}
+    revived = run.restore("latest", "new")
+    assert str(revived.manifest.name) == "1.2"
+    assert "passes over: 1.4" in revived.describe()
+    assert str(parent_snapshot(run.snapshots, "latest").name) == "1.2"
+    assert load_published(tied_model(), str(run.snapshots)) == 2
+
+
+@pytest.mark.parametrize("choice", ["1.4", "4"])
+def test_restoring_a_discarded_snapshot_undoes_the_rollback(run, choice):
+    run.restore("1.2")
+    run.take_snapshot(keep=9)
+    assert "an earlier restore had discarded" in run.restore(choice).describe()
+    assert run.list_marks() == {"1.2": False, "1.4": False, "2.2": True}
+    run.restore("2.2")
+    assert run.list_marks() == {"1.2": False, "1.4": True, "2.2": False}
+
+
+def test_pruning_remembers_a_rollback_before_the_last_one(run):
+    for choice in ("1.2", "2.2"):
+        run.restore(choice)
+        run.take_snapshot(keep=3)
+    assert list(run.list_marks()) == ["1.2", "2.2", "3.2"]
+
+
+def test_a_copy_discards_nothing_for_its_original(run):
+    assert "1.4 remains the latest" in run.restore("1.2", "copy").describe()
+    assert not any(run.list_marks().values())
+    run.restore("1.2", "copy")
+    assert str(run.restore("latest", "copy of the copy").manifest.name) == "1.2"
+    manifests = restore.complete_snapshots(run.snapshots)
+    assert str(restore.choose(manifests, "latest", line=0).name) == "1.4"
+
+
+def test_a_branch_of_a_discarded_snapshot_does_not_inherit_the_mark(run, tmp_path):
+    run.restore("1.2")
+    own = tmp_path / "own"
+    result = branch_stores([tmp_path / "branch"], "branch", own, source=run.snapshots, choice="1.4")
+    assert result.was_discarded
+    assert load_published(tied_model(), own) == 4
+    assert run.list_marks()["1.4"]
+
+
+def test_a_folder_of_discarded_snapshots_asks_for_a_name(run, tmp_path):
+    run.restore("1.2")
+    shutil.rmtree(tmp_path / "snapshots/1.2")
+    with pytest.raises(UsageError, match=r"1\.4 \(discarded; give its name"):
+        run.restore("latest")
+    with pytest.raises(UsageError, match="discarded every snapshot"):
+        load_published(tied_model(), str(run.snapshots))
+    assert load_published(tied_model(), str(run.snapshots / "1.4")) == 4
+
+
+def test_a_restore_that_cannot_write_marks_holds_and_says_so(run, monkeypatch):
+    def refuse(*_):
+        raise DilocoError(Reason.STORAGE_FAILED, "the folder is read-only")
+
+    monkeypatch.setattr(restore, "write_mark", refuse)
+    assert "1.4 remains the latest" in run.restore("1.2").describe()
+    run.take_snapshot(keep=2)
+    assert list(run.list_marks()) == ["1.2", "2.2"]
