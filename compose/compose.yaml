@@ -39,7 +39,7 @@ x-synchronizer: &synchronizer
     DILOCO_SNAPSHOTS: ${DILOCO_SNAPSHOTS:-/var/lib/diloco/run/snapshots}
     DILOCO_REDIS: redis://redis:6379
     DILOCO_KEY_FILE: /var/lib/diloco/key/synchronizer.key
-    DILOCO_THREADS: ${MERGE_THREADS:-1}
+    DILOCO_THREADS: ${MERGE_THREADS:-0}
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
   depends_on:
     prepare: {condition: service_completed_successfully}

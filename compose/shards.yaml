@@ -24,7 +24,7 @@ x-shard: &shard
     # Allows plaintext; see x-dials in compose.yaml.
     DILOCO_INSECURE: "true"
     DILOCO_STORE: /var/lib/diloco/store
-    DILOCO_THREADS: ${MERGE_THREADS:-1}
+    DILOCO_THREADS: ${MERGE_THREADS:-0}
     OMP_NUM_THREADS: ${OMP_NUM_THREADS:-1}
   healthcheck:
     test: ["CMD", "diloco-health", "serving", "127.0.0.1:50051"]

@@ -29,9 +29,13 @@ spec:
       template:
         spec:
           securityContext: {fsGroup: 10001}
+          terminationGracePeriodSeconds: 120
           containers:
             - name: head
               image: registry.example.com/train:1
+              env:
+                # The workers need the head for as long as they save.
+                - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "100"}
               resources: {limits: {cpu: "4", memory: 16Gi}}
               volumeMounts:
                 - {name: shared, mountPath: /shared}

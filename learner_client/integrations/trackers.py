@@ -25,6 +25,10 @@ _LOG = logging.getLogger(__name__)
 _WANDB_IDENTITY: Final = ("WANDB_RUN_ID", "WANDB_RESUME", "WANDB_RESUME_FROM", "WANDB_FORK_FROM")
 """Variables by which the user chooses the W&B run."""
 
+_WANDB_RESUMES_OFFLINE: Final = (0, 32)
+"""This release is known to record ``resume`` offline. Without that, parts with one id replace each
+other at ``wandb sync``, so each process then gets a run of its own."""
+
 _Write = Callable[[Mapping[str, float], int], None]
 """Writes named values at a local step."""
 
@@ -171,7 +175,9 @@ def _wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Writ
         "name": name,
         "reinit": "create_new",
     }
-    resumed = _wandb_identity(learner, name, is_offline=options["mode"] == "offline")
+    release = tuple(map(int, wandb.__version__.split(".")[:2]))
+    can_resume = options["mode"] != "offline" or release >= _WANDB_RESUMES_OFFLINE
+    resumed = _wandb_identity(learner, name) if can_resume else {}
     try:
         run = wandb.init(**options, **resumed)
     except wandb.Error as error:
@@ -184,7 +190,7 @@ def _wandb(folder: Path, learner: Learner | Island, name: str) -> Iterator[_Writ
         yield lambda values, step: run.log(dict(values), step=step)
 
 
-def _wandb_identity(learner: Learner | Island, name: str, *, is_offline: bool) -> dict[str, Any]:
+def _wandb_identity(learner: Learner | Island, name: str) -> dict[str, Any]:
     """Returns the arguments by which all processes of a learner write to one W&B run.
 
     W&B drops points below its highest step, so a restore from a snapshot begins another run.
@@ -193,7 +199,7 @@ def _wandb_identity(learner: Learner | Island, name: str, *, is_offline: bool) -
     if not origin.run_uid or any(map(os.environ.get, _WANDB_IDENTITY)):
         return {}
     digest = hashlib.sha256(f"{origin.run_uid} {origin.restored_term} {name}".encode())
-    return {"id": digest.hexdigest()[:16], "resume": None if is_offline else "allow"}
+    return {"id": digest.hexdigest()[:16], "resume": "allow"}
 
 
 _OPENERS: Final = {"tensorboard": _tensorboard, "wandb": _wandb}

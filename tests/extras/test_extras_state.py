@@ -277,6 +277,24 @@ def test_a_restarted_learner_continues_its_wandb_run(serve, tmp_path, monkeypatc
     assert (first[1], anew) == ("allow", (None, None))
 
 
+@pytest.mark.parametrize(("release", "resume"), [("0.21.4", None), ("0.32.0", "allow")])
+def test_offline_parts_share_an_id_only_if_they_resume(
+    release, resume, serve, tmp_path, monkeypatch
+):
+    options = {}
+    monkeypatch.setattr(
+        wandb, "init", lambda **given: contextlib.nullcontext(options.update(given))
+    )
+    monkeypatch.setattr(wandb, "__version__", release)
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    with (
+        Learner(ByteModel(), address=serve(num_learners=1).address, learner_id="a") as learner,
+        Trackers(learner, ["wandb"], folder=tmp_path, name="a"),
+    ):
+        assert options["mode"] == "offline"
+    assert (options.get("resume"), "id" in options) == (resume, bool(resume))
+
+
 def exit_codes(log: bytes) -> list[int]:
     """Of a W&B file within one block: a header, then records after 7 bytes with their length."""
     at, found = 7, []

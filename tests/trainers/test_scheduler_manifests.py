@@ -90,9 +90,12 @@ def test_the_ray_job_is_valid_and_its_nodes_outlast_a_save():
         assert_valid("v1", "Pod", group.template)
     assert 0 <= workers.min_replicas <= workers.replicas <= workers.max_replicas
     assert cluster.ray_version == importlib.metadata.version("ray")
-    variables, pod = yaml.safe_load(job.runtime_env)["env_vars"], workers.template["spec"]
-    drain_s = int(variables_of(pod["containers"][0])["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
-    assert stop_timeout_in(variables) + NOTICE_S < drain_s < pod["terminationGracePeriodSeconds"]
+    variables = yaml.safe_load(job.runtime_env)["env_vars"]
+    for pod in (cluster.head_group_spec.template["spec"], workers.template["spec"]):
+        drain_s = int(variables_of(pod["containers"][0])["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"])
+        assert (
+            stop_timeout_in(variables) + NOTICE_S < drain_s < pod["terminationGracePeriodSeconds"]
+        )
     assert stop_timeout_in(variables) < int(variables["RAY_JOB_STOP_WAIT_TIME_S"])
 
 
