@@ -171,6 +171,11 @@ class RunFiles:
         return self.root / "fleet.json"
 
     @property
+    def trained(self) -> Path:
+        """Empty; tells an evaluation script that the learners of this session are done."""
+        return self.root / ".trained"
+
+    @property
     def lock(self) -> Path:
         """File that ``diloco run`` keeps locked while it runs in this directory."""
         return self.root / ".lock"

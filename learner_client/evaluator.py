@@ -50,7 +50,8 @@ class PublishedCopy:
     Attributes:
         global_step: the last round in it.
         num_tokens: the tokens that the fleet had trained by then.
-        is_final: whether the run is complete, so that an export holds the same model.
+        is_final: whether the run is complete, so that an export holds the same model. A run
+            without a length is complete once the scripts of ``diloco run`` have all ended.
         term: the term of the leader that published it.
     """
 

@@ -30,7 +30,8 @@ from learner_client.data.position import DataPosition, JoinResult
 from learner_client.data.reader import Reader
 from learner_client.data.record import Note, notes_of
 from learner_client.model.checks import check_not_capturing
-from learner_client.model.parameters import Parameters
+from learner_client.model.derived import replacing_weights
+from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.transfers import Transfers
 from learner_client.monitoring.overhead import Overhead, OverheadMeter
 from learner_client.monitoring.status import LearnerStatus
@@ -168,6 +169,12 @@ class Participant(ABC):
     @abstractmethod
     def _align_copies(self) -> None:
         """Sets this rank's evaluation weights to the model's."""
+
+    @property
+    def _own_module(self) -> object:
+        """The module with this rank's weights, unless the script hides it in ``Parameters``."""
+        model = self._script.model
+        return model.module if isinstance(model, ModuleParameters) else model
 
     # -- training loop ---------------------------------------------------------------------
 
@@ -459,7 +466,7 @@ class Participant(ABC):
         Raises:
             DilocoError: as ``step``.
         """
-        with self.paused():
+        with self.paused(), replacing_weights(self._own_module):
             is_synced = self._call("wait_synced", lambda x: x.wait_synced(timeout_s, global_step))
         self._follow_run()
         return is_synced
@@ -479,7 +486,7 @@ class Participant(ABC):
         Returns:
             The global step of the newest update in the model.
         """
-        with self.paused():
+        with self.paused(), replacing_weights(self._own_module):
             self._call("adopt_published", lambda session: session.adopt_published(timeout_s))
         self._follow_run()
         self._align_copies()

@@ -7,6 +7,10 @@ from typing import Final, NamedTuple
 SCRIPT_ENDED: Final = "done"
 """The reason with which a learner leaves if its script ended by itself."""
 
+TRAINED_VARIABLE: Final = "_DILOCO_TRAINED"
+"""Names a file that ``diloco run`` creates for its evaluator once the scripts have all ended.
+The leader of a run without a length cannot know that no further learner will come."""
+
 LOOP_ADVICE: Final = "iterate over learner.batches(loader), or loop until learner.finished"
 
 OWN_SCHEDULE_ADVICE: Final = (

@@ -19,6 +19,7 @@ from decoupled_diloco.fault_points import VARIABLE as FAULTS
 from decoupled_diloco.fault_points import for_process
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage import objects
+from decoupled_diloco.values.endings import TRAINED_VARIABLE
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import ProcessSpec
 from diloco_fleet.local.settings import FleetSettings, Resolved
@@ -230,6 +231,7 @@ class _Planner:
         variables = {
             **inherited_variables(environ, 0),
             **setting_variables({"address": address, "every": fleet.evaluate_every}),
+            TRAINED_VARIABLE: str(self.files.trained.absolute()),
             **({"CUDA_VISIBLE_DEVICES": ""} if fleet.device == "cpu" else {}),
             **TORCHRUN_VARIABLES,
             "PWD": str(fleet.directory),

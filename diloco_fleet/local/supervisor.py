@@ -196,6 +196,7 @@ class Supervisor:
         Raises:
             DilocoError: when a process cannot be started at all.
         """
+        self._files.trained.unlink(missing_ok=True)
         try:
             for process in self.processes:
                 process.start(self._clock())
@@ -389,6 +390,7 @@ class Supervisor:
             # A script that ignores the stop would read its data for ever.
             Stage(lambda: self._learners, learners, exempt, awaits_files=False),
             Stage(lambda: self._evaluators, evaluator),
+            Task(lambda: not (is_trained and self._scripts) or self._announce_end()),
             Stage(lambda: self._scripts, script or terminate_then_kill(script_s)),
             Task(lambda: not is_trained or bool(self._num_requests) or self._after_training()),
             Stage(self._followers, self._stop_steps()),
@@ -396,6 +398,14 @@ class Supervisor:
             # Shards outlive the leader, which needs them to commit its rounds in flight.
             Stage(lambda: [*self._shards, *self._relays, *self._redis], self._stop_steps()),
         ]
+
+    def _announce_end(self) -> bool:
+        """Lets the evaluation script tell the end of the training from a stop. Returns True."""
+        try:
+            self._files.trained.touch()
+        except OSError as error:
+            self._journal.warn(f"the evaluator may not learn that its last copy is final: {error}")
+        return True
 
     def _followers(self) -> list[Process]:
         """Returns the synchronizers other than the leader; none if the leader is unknown."""

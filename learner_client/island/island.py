@@ -290,6 +290,10 @@ class Island(Participant):
     def _note_failure(self) -> None:
         self.data.note_failure()
 
+    @property
+    def _own_module(self) -> object:
+        return self._parameters.own.module
+
     def _align_copies(self) -> None:
         self._parameters.own.align_copies(is_final=self.finished)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import random
 import threading
 import time
@@ -23,6 +24,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.storage.buffer_sets import BufferSet
 from decoupled_diloco.threads import Thread, thread_pool
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.endings import TRAINED_VARIABLE
 from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
 from learner_client.core.retry import Backoff, is_fatal
@@ -101,11 +103,14 @@ class Follower:
         while not self._has_stopped:
             self._arrived.clear()
             self._has_stopped = self._stop.is_set()
+            is_final = False
             if self._has_stopped:
-                self._catch_up()
+                is_final = self._catch_up() and self._has_ended_without_length()
             elif self._following.done():
                 self._following.result()
-            if (newest := self._newest) is not None and is_due(newest):
+            if (newest := self._newest) is not None and is_final:
+                newest = replace(newest, is_final=True)
+            if newest is not None and is_due(newest):
                 return newest
             self._arrived.wait(0.0 if self._has_stopped else _POLL_S)
         return None
@@ -168,16 +173,22 @@ class Follower:
 
         return asyncio.run_coroutine_threadsafe(tracked(), self._loop)
 
-    def _catch_up(self) -> None:
-        """Waits for the updates that are on their way, for as long as they keep arriving."""
+    def _has_ended_without_length(self) -> bool:
+        """Whether ``diloco run`` has announced the end of a run whose leader knows of none."""
+        path = os.environ.get(TRAINED_VARIABLE, "")
+        return os.path.isfile(path) and not settings_from_proto(self._run.settings).has_end
+
+    def _catch_up(self) -> bool:
+        """Waits for updates as long as they keep arriving. Returns whether it has them all."""
         if self._newest is None:
-            return
+            return False
         status = self._try(self._retried(GrpcTransport.get_status), "the last copy may be old")
         while status is not None and (step := self._newest.global_step) < status.global_step:
             if not self._arrived.wait(_AFTER_STOP_S):
                 _LOG.warning("stopping at global step %d of %d", step, status.global_step)
-                return
+                return False
             self._arrived.clear()
+        return status is not None
 
     async def _follow(self) -> None:
         run = await self._retried(_describe)

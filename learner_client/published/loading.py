@@ -15,6 +15,7 @@ from decoupled_diloco.security.credentials import Security
 from learner_client.config.environment import read_environment
 from learner_client.core.prefixes import prefixes_in
 from learner_client.errors import some_of
+from learner_client.model.derived import replacing_weights
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 from learner_client.model.parameters import plain_name
 from learner_client.model.placement import default_placement
@@ -108,17 +109,20 @@ class Targets:
         buffers: Mapping[str, torch.Tensor],
     ) -> None:
         """Overwrites the model. ``read`` gives each whole parameter once, in the run's order."""
-        for spec in self._specs:
-            # The model may hold tied weights as separate tensors.
-            targets = {self._parameters[name] for name in (spec.name, *spec.aliases)}
-            dtypes = {target.dtype for target in targets}
-            whole = read(spec, dtypes.pop() if len(dtypes) == 1 else torch.float32)
-            for target in targets:
-                (box,) = default_placement(spec.name, target).blocks or ()
-                part = whole[tuple(slice(*bounds) for bounds in box)]
-                if part.numel():
-                    local_tensor(target).detach().copy_(part)
-        ModuleBuffers(self._model).write({self._prefixes.removed(k): x for k, x in buffers.items()})
+        with replacing_weights(self._model):
+            for spec in self._specs:
+                # The model may hold tied weights as separate tensors.
+                targets = {self._parameters[name] for name in (spec.name, *spec.aliases)}
+                dtypes = {target.dtype for target in targets}
+                whole = read(spec, dtypes.pop() if len(dtypes) == 1 else torch.float32)
+                for target in targets:
+                    (box,) = default_placement(spec.name, target).blocks or ()
+                    part = whole[tuple(slice(*bounds) for bounds in box)]
+                    if part.numel():
+                        local_tensor(target).detach().copy_(part)
+            ModuleBuffers(self._model).write(
+                {self._prefixes.removed(k): x for k, x in buffers.items()}
+            )
 
     def warn_of_kept(self, buffers: Collection[str]) -> None:
         """Names the model's tensors that the run does not hold, given its buffers."""

@@ -351,3 +351,10 @@ def test_progress_is_read_across_a_rotation_of_the_journal(tmp_path):
     assert attempt.progress() == AttemptProgress(
         joined=True, num_steps=3, finished=True, has_left=True
     )
+
+
+def test_an_evaluator_is_told_of_the_end_of_the_training_but_not_of_an_earlier_one(fleet):
+    supervise(fleet, LEAVES, evaluates=SERVES)
+    assert fleet.files.trained.exists()
+    supervise(fleet, SERVES, evaluates=SERVES, stop_when=lambda: True)
+    assert not fleet.files.trained.exists()

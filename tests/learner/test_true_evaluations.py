@@ -1,0 +1,108 @@
+"""An evaluation is of the model that it names."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parametrizations, parametrize
+
+from decoupled_diloco.values.endings import TRAINED_VARIABLE
+from learner_client import Evaluator, Learner, load_published
+from learner_client.model.derived import replacing_weights
+from tests.support.learner.published_kit import synchronizer
+
+INPUTS = torch.ones(1, 4)
+
+
+class Folding(nn.Linear):
+    """Copies its weight for inference when it enters evaluation mode."""
+
+    def train(self, mode=True):
+        self.folded = None if mode else self.weight.detach().clone()
+        return super().train(mode)
+
+    def forward(self, inputs):
+        return nn.functional.linear(inputs, self.weight if self.training else self.folded)
+
+
+def new_model(seed=0):
+    torch.manual_seed(seed)
+    normed = parametrizations.weight_norm(nn.Linear(4, 4))
+    return nn.Sequential(nn.Linear(4, 4), normed, Folding(4, 4)).eval()
+
+
+def join(fleet, model, **options):
+    return Learner(model, address=fleet.address, learner_id="a", automatic="declared", **options)
+
+
+@contextlib.contextmanager
+def seeded_hub(model, **settings):
+    with synchronizer(num_learners=1, sync_interval=3, **settings) as fleet:
+        with join(fleet, model, frozen_weights="fixed"):
+            pass
+        yield fleet
+
+
+@contextlib.contextmanager
+def caching():
+    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16), parametrize.cached():
+        yield
+
+
+@pytest.mark.parametrize("way", ["evaluator", "load_published", "adopt_published"])
+def test_nothing_of_the_earlier_weights_stays_in_use(way):
+    with caching():
+        expected = new_model()(INPUTS)
+    model = new_model()
+    with seeded_hub(new_model()) as fleet, contextlib.ExitStack() as stack:
+        if way == "adopt_published":
+            learner = stack.enter_context(join(fleet, model))
+        model.load_state_dict(new_model(1).state_dict())
+        with caching():
+            assert not model.eval()(INPUTS).equal(expected)
+            if way == "evaluator":
+                next(iter(stack.enter_context(Evaluator(model, address=fleet.address))))
+            elif way == "load_published":
+                load_published(model, fleet.address)
+            else:
+                learner.adopt_published()
+            assert model(INPUTS).equal(expected)
+    assert not any(module.training for module in model.modules())
+
+
+def test_mixed_modes_stay_and_a_module_may_refuse_to_train():
+    class Teacher(nn.Module):
+        def train(self, mode=True):
+            assert not mode
+            return super().train(mode)
+
+    model = nn.Sequential(Folding(4, 4).eval(), Teacher().eval(), nn.BatchNorm1d(4).eval())
+    model[0].dropout = nn.Dropout()
+    modes = [module.training for module in model.modules()]
+    with replacing_weights(model):
+        assert model[0].training
+    assert [module.training for module in model.modules()] == modes
+
+
+@pytest.mark.parametrize(
+    ("length", "is_trained", "expected"), [(0, True, [True]), (0, False, []), (9, True, [])]
+)
+def test_a_run_without_a_length_has_a_final_copy_once_it_is_trained(
+    length, is_trained, expected, tmp_path, monkeypatch
+):
+    monkeypatch.setenv(TRAINED_VARIABLE, str(tmp_path / "trained"))
+    stop = threading.Event()
+    with (
+        seeded_hub(new_model(), total_global_steps=length) as fleet,
+        Evaluator(new_model(), address=fleet.address, stop=stop) as evaluator,
+    ):
+        copies = iter(evaluator)
+        assert not next(copies).is_final
+        if is_trained:
+            (tmp_path / "trained").touch()
+        stop.set()
+        assert [copy.is_final for copy in copies] == expected
