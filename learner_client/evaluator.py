@@ -71,8 +71,8 @@ class PublishedCopy:
         That also happens if the synchronizer stays away after SIGTERM or after the run's end.
 
         Args:
-            values: numbers or tensors of one element, by name. A run takes 32 names of up to 64
-                printable characters.
+            values: numbers or tensors of one element, by name. A run takes 512 names of up to 64
+                printable characters, and leaves out further ones with a warning.
             named: further values.
 
         Raises:
@@ -110,10 +110,12 @@ class Evaluator:
             of memory.
         stop: ends the loop like SIGTERM, for which no handler is then installed.
         on_move: called in the background on every switch to another synchronizer.
+        check_frozen: whether to compare the frozen weights that the run does not hold, such as an
+            adapter's base, with the learners'.
 
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT for an argument. In the loop, LAYOUT_MISMATCH
-            if the model does not fit the run.
+            if the model does not fit the run, or has other frozen weights.
         DilocoError: in the loop, a permanent refusal, or UNAVAILABLE if a rank has died.
     """
 
@@ -127,6 +129,7 @@ class Evaluator:
         scratch: str | os.PathLike[str] | None = None,
         stop: threading.Event | None = None,
         on_move: Callable[[Move], None] | None = None,
+        check_frozen: bool = True,
     ) -> None:
         defaults = read_environment(os.environ)
         self._model = model
@@ -143,6 +146,7 @@ class Evaluator:
         self._handles_signal = stop is None
         self._stop = stop or threading.Event()
         self._on_move = on_move
+        self._checks_frozen = check_frozen
         self._open: contextlib.ExitStack | None = None
         self._ranks: Ranks | None = None
         self._follower: Follower | None = None
@@ -205,6 +209,9 @@ class Evaluator:
     def _on_root(self, work: Callable[[], T]) -> T:
         return work() if self._ranks is None else self._ranks.on_root(work, may_wait=True)
 
+    def _on_each(self, work: Callable[[], T]) -> T:
+        return work() if self._ranks is None else self._ranks.on_each(work)
+
     def _is_due(self, newest: Published) -> bool:
         if (last := self._last) is None:
             return True
@@ -264,7 +271,11 @@ class Evaluator:
                 targets.warn_of_kept(buffers)
             return targets
 
-        return find() if self._ranks is None else self._ranks.on_each(find)
+        targets = self._on_each(find)
+        if self._checks_frozen and unshared:
+            frozen = self._on_root(lambda: self._follower.list_frozen() if self._follower else [])
+            self._on_each(lambda: targets.check_frozen(frozen))
+        return targets
 
     def _send(self, copy: PublishedCopy, values: Mapping[str, float]) -> None:
         if self._open is None:

@@ -9,7 +9,7 @@ from typing import Any
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.storage.records import corrupt, require_keys
 from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
-from decoupled_diloco.values.curves import Curve, Curves, Point, check_names
+from decoupled_diloco.values.curves import MAX_NAMES, Curve, Curves, Point, check_names
 
 
 def encode_curves(curves: Curves) -> bytes:
@@ -47,6 +47,8 @@ def decode_curves(data: bytes) -> Curves:
         check_names(curves.evaluations)
     except (ValueError, TypeError, OverflowError, UsageError) as error:
         raise corrupt(f"its curves are malformed ({error})") from error
+    if len(curves.evaluations) > MAX_NAMES:
+        raise corrupt(f"its curves have more than {MAX_NAMES} names")
     if not all(curves.evaluations.values()) or any(math.isnan(x.value) for x in curves.losses):
         raise corrupt("its curves lack values")
     return curves

@@ -67,6 +67,7 @@ class GetRunResponse(_message.Message):
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     EXPORT_NAMES_JSON_FIELD_NUMBER: _builtins.int
+    UNSHARED_DIGESTS_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the layout; empty before the first learner has joined."""
     seeded: _builtins.bool
@@ -103,6 +104,10 @@ class GetRunResponse(_message.Message):
     def origin(self) -> _types_pb2.RunOrigin:
         """Identity and history of the run."""
 
+    @_builtins.property
+    def unshared_digests(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnsharedDigest]:
+        """Describes `unshared_parameters`; of a long list, an evenly spaced part."""
+
     def __init__(
         self,
         *,
@@ -117,14 +122,45 @@ class GetRunResponse(_message.Message):
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         origin: _types_pb2.RunOrigin | None = ...,
         export_names_json: _builtins.str = ...,
+        unshared_digests: _abc.Iterable[Global___UnsharedDigest] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "export_names_json", b"export_names_json", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "export_names_json", b"export_names_json", "layout_fingerprint", b"layout_fingerprint", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seeded", b"seeded", "settings", b"settings", "shard_addresses", b"shard_addresses", "tensors", b"tensors", "unshared_digests", b"unshared_digests", "unshared_parameters", b"unshared_parameters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetRunResponse: _TypeAlias = GetRunResponse  # noqa: Y015
+
+@_typing.final
+class UnsharedDigest(_message.Message):
+    """A frozen parameter of the run's first learner."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    DTYPE_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    """Its index in GetRunResponse.unshared_parameters."""
+    digest: _builtins.bytes
+    """As FrozenTensor.digest."""
+    dtype: _builtins.str
+    """As TensorSpec.dtype; empty if it is unknown."""
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        dtype: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "dtype", b"dtype", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnsharedDigest: _TypeAlias = UnsharedDigest  # noqa: Y015
 
 @_typing.final
 class GetStatusRequest(_message.Message):
@@ -460,7 +496,7 @@ class RecordEvaluationRequest(_message.Message):
     """Tokens of that clock."""
     @_builtins.property
     def values(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """The figures by name. A run has at most 32 names. A name that has a later step is ignored."""
+        """The figures by name. A run has at most 512 names. A name that has a later step is ignored."""
 
     def __init__(
         self,
@@ -485,16 +521,22 @@ class RecordEvaluationResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IS_ABANDONED_FIELD_NUMBER: _builtins.int
+    DROPPED_NAMES_FIELD_NUMBER: _builtins.int
     is_abandoned: _builtins.bool
     """True if they were dropped, because a restore or a failover has abandoned the copy."""
+    @_builtins.property
+    def dropped_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names that were left out, because the run has no room for them."""
+
     def __init__(
         self,
         *,
         is_abandoned: _builtins.bool = ...,
+        dropped_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_abandoned", b"is_abandoned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dropped_names", b"dropped_names", "is_abandoned", b"is_abandoned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

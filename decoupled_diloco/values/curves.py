@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason, UsageError
 
-MAX_NAMES: Final = 32
+MAX_NAMES: Final = 512
 """The most names of evaluations in one run."""
 MAX_NAME_LENGTH: Final = 64
 MAX_LOSSES: Final = 512
 """The most points of the training loss."""
 MAX_EVALUATIONS: Final = 256
 """The most points of one name."""
+MAX_POINTS: Final = 16_384
+"""The most points of all names together, which every write and every full status carries."""
 
 
 class Point(NamedTuple):
@@ -68,17 +70,34 @@ class Curves:
     def with_evaluation(self, step: int, num_tokens: int, values: Mapping[str, float]) -> Curves:
         """Adds figures. A curve's past never changes, so it ignores a step before its newest.
 
+        Names beyond `MAX_NAMES` are left out. Short ones come first, as ``loss`` does before the
+        parts of a suite.
+
         Raises:
             UsageError: as `check_names`.
         """
-        check_names({*self.evaluations, *values})
+        check_names(values)
         evaluations = dict(self.evaluations)
+        new = sorted(values.keys() - evaluations.keys(), key=lambda name: (len(name), name))
+        dropped = set(new[MAX_NAMES - len(evaluations) :])
         for name, value in sorted(values.items()):
+            if name in dropped:
+                continue
             curve = evaluations.get(name, ())
             if not curve or curve[-1].global_step <= step:
                 point = Point(step, num_tokens, value if math.isfinite(value) else math.nan)
-                evaluations[name] = sampled((*_until(curve, step - 1), point), MAX_EVALUATIONS)
-        return replace(self, evaluations=evaluations)
+                evaluations[name] = (*_until(curve, step - 1), point)
+        return replace(self, evaluations=evaluations).thin_out(MAX_EVALUATIONS, MAX_POINTS)
+
+    def thin_out(self, per_name: int, total: int) -> Curves:
+        """Keeps at most so many points of each evaluation, and of all together."""
+        most = min(per_name, total // max(len(self.evaluations), 1))
+        thin = {name: sampled(curve, most) for name, curve in self.evaluations.items()}
+        return replace(self, evaluations=thin)
+
+    def with_first_names(self, count: int) -> Curves:
+        """Keeps only the evaluations that were recorded first."""
+        return replace(self, evaluations=dict(islice(self.evaluations.items(), count)))
 
     def until(self, global_step: int) -> Curves:
         """Cuts off the points after a global step."""
@@ -101,12 +120,6 @@ def check_names(names: Collection[object]) -> None:
                 f"{ascii(name)[: 2 * MAX_NAME_LENGTH]} cannot name an evaluation; use 1 to "
                 f"{MAX_NAME_LENGTH} printable characters",
             )
-    if len(names) > MAX_NAMES:
-        raise UsageError(
-            Reason.CONFIG_INVALID,
-            f"the run's evaluations would have {len(names)} names, and the limit is {MAX_NAMES}; "
-            "record fewer figures, under the names that `diloco status` shows",
-        )
 
 
 def averaged(curve: Curve, most: int) -> Curve:

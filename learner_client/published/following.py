@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from decoupled_diloco.errors import DilocoError
+from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import layout_in
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.tensor_lists import unpacked
@@ -28,6 +28,8 @@ from decoupled_diloco.values.endings import TRAINED_VARIABLE
 from learner_client.core.leadership import Move
 from learner_client.core.progress import Reminder
 from learner_client.core.retry import Backoff, is_fatal
+from learner_client.errors import some_of
+from learner_client.published.frozen_base import RecordedWeight
 from learner_client.published.model import PublishedModel
 from learner_client.sync.observer import Observer, Published
 from learner_client.transport.buffers import download_buffers
@@ -78,6 +80,7 @@ class Follower:
         self._stop = stop
         self._scratch = scratch
         self._has_warned = self._has_stopped = False
+        self._dropped_names: set[str] = set()
         self._away_since: float | None = None
         self._buffers: BufferSet | None = None
         self._newest: Published | None = None
@@ -131,6 +134,17 @@ class Follower:
             export_names="",
         )
 
+    def list_frozen(self) -> list[RecordedWeight]:
+        """Returns the frozen weights that the run only compares. Call it after the first copy."""
+        names = self._run.unshared_parameters
+        if names and not self._run.unshared_digests:
+            _LOG.warning("the frozen weights are not compared; upgrade the synchronizer to 0.7.0")
+        return [
+            RecordedWeight(names[entry.index], entry.digest.hex(), entry.dtype)
+            for entry in self._run.unshared_digests
+            if entry.index < len(names)
+        ]
+
     def record(self, term: int, step: int, num_tokens: int, values: Mapping[str, float]) -> bool:
         """Sends the figures of a copy to the leader. Returns False if the run has abandoned it."""
         request = admin_pb2.RecordEvaluationRequest(
@@ -141,12 +155,16 @@ class Follower:
             response = admin_pb2.RecordEvaluationResponse()
             with if_implemented(self._warn_of_old_leader):
                 response = await leader.record_evaluation(request)
+            if dropped := sorted(set(response.dropped_names) - self._dropped_names):
+                self._dropped_names.update(dropped)
+                _LOG.warning("the run's curves have no room for the names %s", some_of(dropped))
             return not response.is_abandoned
 
         try:
             return self._submit(self._retried(send)).result()
         except DilocoError as error:
-            if is_fatal(error):
+            # A leader of release 0.6.0 refuses all figures if their names exceed its limit.
+            if is_fatal(error) and error.reason is not Reason.CONFIG_INVALID:
                 raise
             _LOG.warning("the curves lack %s at global step %d: %s", dict(values), step, error)
             return True

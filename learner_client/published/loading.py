@@ -21,6 +21,7 @@ from learner_client.model.parameters import plain_name
 from learner_client.model.placement import default_placement
 from learner_client.model.tensors import local_tensor
 from learner_client.model.wrappers import unwrapped
+from learner_client.published.frozen_base import RecordedWeight, check_frozen_base
 from learner_client.published.sources import TIMEOUT_S, Source, open_published
 
 _LOG = logging.getLogger(__name__)
@@ -102,6 +103,10 @@ class Targets:
         own = self._renamed(persistent_buffers(self._model))
         for name, values in buffers.items():
             _check_tensor("buffer", name, own.get(name), tuple(values.shape))
+
+    def check_frozen(self, recorded: Sequence[RecordedWeight]) -> None:
+        """See `check_frozen_base`."""
+        check_frozen_base(self._parameters, recorded)
 
     def write(
         self,

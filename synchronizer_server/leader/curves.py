@@ -18,7 +18,7 @@ from decoupled_diloco.rpc.curves import curves_to
 from decoupled_diloco.rpc.wire import malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import admin_pb2 as pb
-from decoupled_diloco.values.curves import Curves, Point, averaged, sampled
+from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point, averaged
 from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.store.curves import CurveWriter
@@ -26,6 +26,7 @@ from synchronizer_server.store.curves import CurveWriter
 logger = logging.getLogger(__name__)
 
 _SKETCH_POINTS: Final = 24
+_SKETCH_TOTAL: Final = 2048
 _LOSSES_EVERY_S: Final = 2.0
 """The shortest time between two writes for the training loss alone."""
 _POINTS_PER_S: Final = 4000
@@ -57,6 +58,7 @@ class RunCurves:
         self._due: asyncio.Event | None = None
         self._saving: asyncio.Task[object] | None = None
         self._saved_at = deps.clock()
+        self._has_dropped_names = False
         self._is_hurried = asyncio.Event()
         self._sketch: tuple[Curves | None, pb.Curves] = None, pb.Curves()
         self.current = self._saved = Curves(term=deps.core.state.term)
@@ -101,16 +103,20 @@ class RunCurves:
             raise malformed(f"term {request.term} has published no copy at global step {step}")
         num_tokens = min(request.num_tokens, state.num_tokens)
         self.current = self.current.with_evaluation(step, num_tokens, request.values)
+        dropped = sorted(set(request.values) - self.current.evaluations.keys())
+        if dropped and not self._has_dropped_names:  # An earlier evaluator would not say so.
+            self._has_dropped_names = True
+            logger.warning("the curves have %d names, and leave out any further one", MAX_NAMES)
         await self._saved_within(_CONFIRM_S)
-        return pb.RecordEvaluationResponse()
+        return pb.RecordEvaluationResponse(dropped_names=dropped)
 
     def sketch(self) -> pb.Curves:
         """Returns a few points of each curve, with the newest, for the status."""
         curves = self.current
         if self._sketch[0] is not curves:
-            few = {name: sampled(x, _SKETCH_POINTS) for name, x in curves.evaluations.items()}
+            few = curves.thin_out(_SKETCH_POINTS, _SKETCH_TOTAL)
             losses = averaged(curves.losses, _SKETCH_POINTS)
-            self._sketch = curves, curves_to(replace(curves, losses=losses, evaluations=few))
+            self._sketch = curves, curves_to(replace(few, losses=losses))
         return self._sketch[1]
 
     def save_soon(self) -> None:

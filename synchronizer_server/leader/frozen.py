@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, TensorSpec
 from decoupled_diloco.rpc.frozen import FrozenTensor
+from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.store.base import RunDescription
+
+_MAX_DIGESTS: Final = 4096
+"""So many fit into a message beside the longest list of tensors."""
 
 
 class _Entry(NamedTuple):
@@ -19,7 +23,22 @@ class _Entry(NamedTuple):
 def describe_frozen(frozen: Sequence[FrozenTensor]) -> dict[str, object]:
     """Returns the keys that the first learner's frozen weights add to the run's description."""
     rows = [{"name": x.name, "digest": x.digest.hex(), "shared": x.shared} for x in frozen]
+    for row, tensor in zip(rows, frozen, strict=True):
+        if tensor.spec is not None and not tensor.shared:
+            row["dtype"] = tensor.spec.dtype
     return {"frozen": rows} if rows else {}
+
+
+def list_unshared_digests(description: RunDescription) -> list[admin_pb2.UnsharedDigest]:
+    """Returns what an evaluator needs to compare the frozen weights that the run does not hold."""
+    rows: Any = description.get("frozen", [])
+    unshared = list(enumerate(row for row in rows if not row["shared"]))
+    return [
+        admin_pb2.UnsharedDigest(
+            index=index, digest=bytes.fromhex(row["digest"]), dtype=row.get("dtype", "")
+        )
+        for index, row in unshared[:: 1 + len(unshared) // _MAX_DIGESTS]
+    ]
 
 
 def shared_specs(frozen: Sequence[FrozenTensor], layout: Layout | None) -> list[TensorSpec]:

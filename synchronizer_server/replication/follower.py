@@ -53,7 +53,7 @@ from decoupled_diloco.storage.curve_files import decode_curves
 from decoupled_diloco.v1 import buffers_pb2
 from decoupled_diloco.v1 import replication_pb2 as pb
 from decoupled_diloco.v1 import replication_pb2_grpc as rpc
-from decoupled_diloco.values.curves import Curves
+from decoupled_diloco.values.curves import MAX_NAMES, Curves
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.authentication import Handshake, new_nonce
 from synchronizer_server.replication.fragments import StandbyFragments
@@ -374,6 +374,7 @@ class Follower:
             keeps_buffers=True,
             keeps_positions=True,
             keeps_curves=True,
+            max_curve_names=MAX_NAMES,
             applies_log=True,
             num_shards=self._fragments.num_shards,
             transfer_id=self._stripes.transfer_id,

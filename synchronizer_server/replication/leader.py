@@ -334,7 +334,8 @@ class ReplicationLeader:
         curves = self._curves if support.keeps_curves else None
         if curves is not None and curves is not sent.get("curves"):
             sent["curves"] = curves
-            for part in await _parts_of(partial(encode_curves, curves)):
+            readable = curves.with_first_names(support.max_curve_names)
+            for part in await _parts_of(partial(encode_curves, readable)):
                 yield pb.ReplicateResponse(curves=part)
 
     def _known(self) -> Persisted:

@@ -34,6 +34,7 @@ class StandbySupport:
         keeps_buffers: whether it stores the model's buffers.
         keeps_positions: whether it stores the data positions.
         keeps_curves: whether it stores the run's curves.
+        max_curve_names: the most names of evaluations that it reads. Release 0.6.0 takes 32.
         applies_log: whether it takes log entries. Otherwise it needs whole states, and records
             with SHA-256 digests.
     """
@@ -42,6 +43,7 @@ class StandbySupport:
     keeps_buffers: bool
     keeps_positions: bool
     keeps_curves: bool
+    max_curve_names: int
     applies_log: bool
 
     @classmethod
@@ -55,6 +57,7 @@ class StandbySupport:
             keeps_buffers=hello.keeps_buffers,
             keeps_positions=hello.keeps_positions,
             keeps_curves=hello.keeps_curves,
+            max_curve_names=hello.max_curve_names or 32,
             applies_log=hello.applies_log,
         )
 

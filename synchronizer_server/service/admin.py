@@ -15,6 +15,7 @@ from decoupled_diloco.storage.store_format import export_names, unshared_paramet
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.v1 import admin_pb2_grpc as rpc
 from synchronizer_server.leader.engine import Engine
+from synchronizer_server.leader.frozen import list_unshared_digests
 from synchronizer_server.leader.idempotency import IdempotentRequests
 from synchronizer_server.leader.joining import JoinHandler
 from synchronizer_server.leader.operators import OperatorHandler
@@ -147,6 +148,7 @@ def _listing_of(layout: Layout | None, description: RunDescription) -> pb.GetRun
         tensors=tensors_to(layout.tensors) if layout is not None else [],
         layout_fingerprint=layout.fingerprint if layout is not None else "",
         unshared_parameters=unshared_parameters(description),
+        unshared_digests=list_unshared_digests(description),
         export_names_json=export_names(description),
     )
     return packed(listing)

@@ -152,6 +152,27 @@ def test_every_rank_gets_its_part_of_the_published_model(tmp_path):
         assert fleet.engine.curves.current.evaluations["rank"][0].value == 0
 
 
+def compare_base_on_rank(kind, seed, address):
+    """Returns the reason for which the evaluator is refused, or None."""
+    try:
+        with Evaluator(island_cases.spread(kind, seed=seed), address=address) as evaluator:
+            evaluator.peek()
+    except DilocoError as error:
+        return str(error.reason)
+    return None
+
+
+@pytest.mark.release
+def test_every_rank_compares_a_sharded_frozen_base(tmp_path):
+    model = island_cases.plain_model()
+    next(model.parameters()).requires_grad_(False)
+    with hub() as fleet, closing(Job(__name__, tmp_path)) as job:
+        with Learner(model, address=fleet.address, learner_id="a", frozen_weights="fixed"):
+            pass
+        for seed, reason in ((0, None), (1, "LAYOUT_MISMATCH")):
+            assert set(job.run(compare_base_on_rank, "fsdp", seed, fleet.address)) == {reason}
+
+
 def test_a_failing_command_is_started_again_and_prevents_no_export(tmp_path):
     starts = tmp_path / "starts"
     command = f"sh -c 'echo $DILOCO_ADDRESS $DILOCO_EVERY >> {starts}; exit 3'"

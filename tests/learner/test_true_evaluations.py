@@ -10,8 +10,9 @@ import torch
 from torch import nn
 from torch.nn.utils import parametrizations, parametrize
 
+from decoupled_diloco.values.curves import MAX_NAMES
 from decoupled_diloco.values.endings import TRAINED_VARIABLE
-from learner_client import Evaluator, Learner, load_published
+from learner_client import Evaluator, Learner, UsageError, load_published
 from learner_client.model.derived import replacing_weights
 from tests.support.learner.published_kit import synchronizer
 
@@ -106,3 +107,35 @@ def test_a_run_without_a_length_has_a_final_copy_once_it_is_trained(
             (tmp_path / "trained").touch()
         stop.set()
         assert [copy.is_final for copy in copies] == expected
+
+
+def on_base(seed, dtype=torch.bfloat16):
+    model = new_model(seed)
+    model[0].bfloat16().to(dtype).requires_grad_(False)
+    return model
+
+
+def test_an_evaluator_on_another_frozen_base_is_refused(caplog):
+    def evaluate(model, **options):
+        with Evaluator(model, address=fleet.address, **options) as evaluator:
+            next(iter(evaluator))
+
+    with seeded_hub(on_base(0)) as fleet:
+        evaluate(on_base(0))
+        evaluate(on_base(0, torch.float32))
+        evaluate(on_base(1), check_frozen=False)
+        assert "frozen" not in caplog.text
+        with pytest.raises(UsageError, match=r"LAYOUT_MISMATCH: the frozen .*0\.weight"):
+            evaluate(on_base(1))
+        evaluate(on_base(1, torch.float32))
+        assert "may be another model's" in caplog.text
+
+
+def test_names_beyond_the_limit_are_left_out_with_one_warning(caplog):
+    suite = {f"a suite/{number}": 0.25 for number in range(MAX_NAMES)}
+    with seeded_hub(new_model()) as fleet, Evaluator(new_model(), address=fleet.address) as copies:
+        for loss in (2.0, 1.0):
+            copies.peek().record(suite, loss=loss)
+        stored = fleet.store.read_curves().evaluations
+    assert (len(stored), stored["loss"][-1].value) == (MAX_NAMES, 1.0)
+    assert caplog.text.count("no room for the names") == 1

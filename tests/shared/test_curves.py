@@ -11,7 +11,7 @@ from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.storage.curve_files import decode_curves, encode_curves
 from decoupled_diloco.storage.store_format import seal
 from decoupled_diloco.values import curves as module
-from decoupled_diloco.values.curves import MAX_NAMES, Curves, Point
+from decoupled_diloco.values.curves import MAX_NAMES, MAX_POINTS, Curves, Point
 
 STORED = Path(__file__).parents[1] / "compatibility/curves/0.6.0/curves.json"
 
@@ -70,13 +70,20 @@ def test_absurd_values_survive_the_file():
     assert math.isnan(read.evaluations["x"][0].value)
 
 
-@pytest.mark.parametrize(
-    "names", [[""], [" "], ["a\nb"], ["\x1b[2J"], ["x" * 65], [3], map(str, range(MAX_NAMES))]
-)
-def test_bad_or_too_many_names_are_refused(names):
+@pytest.mark.parametrize("names", [[""], [" "], ["a\nb"], ["\x1b[2J"], ["x" * 65], [3]])
+def test_bad_names_are_refused(names):
     with pytest.raises(UsageError) as caught:
         Curves().with_evaluation(0, 0, {"loss": 1}).with_evaluation(1, 0, dict.fromkeys(names, 1))
     assert caught.value.message.isprintable()
+
+
+def test_many_names_share_a_bounded_number_of_points():
+    full = tuple(Point(step, step, 1.0) for step in range(256))
+    curves = Curves(evaluations={str(number): full for number in range(MAX_NAMES)})
+    thin = curves.with_evaluation(256, 0, {"0": 2.0, "new": 1.0}).evaluations
+    assert thin.keys() == curves.evaluations.keys()
+    assert sum(map(len, thin.values())) <= MAX_POINTS
+    assert (thin["0"][0].global_step, thin["0"][-1].value) == (0, 2.0)
 
 
 def test_the_stored_format_is_read_and_written_as_recorded():
