@@ -4,11 +4,12 @@ Each seed is a fleet of shipped synchronizers and learners in virtual time, whos
 oracle checks (CONTRIBUTING.md). Prints the faults by kind and what became of
 the rounds. If any seed fails, prints it and exits with code 1.
 
-Progress is written to simulation.json beside this file; --shards and --relays add to that name.
-A second call with the same code, Python and torch continues from there; any other starts again.
+Each seed that passes is noted in simulation.json beside this file; --recipe, --shards and --relays
+add to that name. A second call with the same code, Python and torch runs only the other seeds.
 
-    make proof-simulation                                # 20,000 seeds, about 0.3 s each
+    make proof-simulation                                # 20,000 seeds, about 1 s each
     make proof-simulation ARGS="--seeds 2000 --first 7"
+    make proof-simulation ARGS="--recipe fast"           # the default recipe instead of both
     make proof-simulation ARGS="--shards --seeds 2000"   # with shards and their faults
     make proof-simulation ARGS="--relays --seeds 2000"   # with relays and theirs
 """
@@ -23,18 +24,21 @@ import platform
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import torch
 
+from decoupled_diloco.recipes import RECIPES
 from diloco_fleet.simulation.faults import Profile
 from diloco_fleet.simulation.run import SimulationOutcome, run_seed
 
-CHUNK = 100
+PROGRESS_EVERY = 100
 MOST_FAILURES = 20
 
 ROOT = Path(__file__).parents[2]
@@ -54,7 +58,8 @@ class Sums:
     """Sums over fleets.
 
     Attributes:
-        chunks: by first seed, how many fleets of each chunk have held.
+        seeds: those that have passed.
+        recipes: number of fleets by recipe.
         fleets: number by kind.
         counts: faults and outcomes, by name.
         rounds: published.
@@ -63,10 +68,11 @@ class Sums:
         participation: sum over fleets and their number, by kind.
         measured_h: the same of measured H over its setting.
         longest_gap_s: longest time without a merge, virtual seconds, by kind.
-        seconds: that the processes worked.
+        seconds: their CPU time.
     """
 
-    chunks: dict[str, int] = field(default_factory=dict)
+    seeds: list[int] = field(default_factory=list)
+    recipes: Counter[str] = field(default_factory=Counter)
     fleets: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     rounds: int = 0
@@ -80,6 +86,8 @@ class Sums:
     def add(self, outcome: SimulationOutcome) -> None:
         """Takes a fleet."""
         kind = str(outcome.profile)
+        self.seeds.append(outcome.seed)
+        self.recipes[outcome.recipe] += 1
         self.fleets[kind] += 1
         self.counts += outcome.counts
         self.rounds += outcome.num_rounds
@@ -92,7 +100,7 @@ class Sums:
     def to_json(self, code: str) -> str:
         """Serializes the state from which a later call resumes."""
         sums = {each.name: getattr(self, each.name) for each in fields(self)}
-        return json.dumps({"code": code, "sums": sums}, indent=1, sort_keys=True) + "\n"
+        return json.dumps({"code": code, "sums": sums}, sort_keys=True) + "\n"
 
     @classmethod
     def from_json(cls, text: str, code: str) -> Sums:
@@ -101,7 +109,7 @@ class Sums:
         if kept.get("code") != code:
             return cls()
         sums = cls(**kept["sums"])
-        for name in ("fleets", "counts", "lost"):
+        for name in ("recipes", "fleets", "counts", "lost"):
             setattr(sums, name, Counter(getattr(sums, name)))
         return sums
 
@@ -121,49 +129,65 @@ def code_digest() -> str:
     return digest.hexdigest()
 
 
-def state_path(*, has_shards: bool, has_relays: bool) -> Path:
-    """Returns the file with a proof's progress. Shards or relays make a seed a different fleet."""
-    return STATE.with_stem(STATE.stem + "-shards" * has_shards + "-relays" * has_relays)
+Result = tuple[SimulationOutcome | str, float]
+"""The outcome of a seed or the text of its failure, and the CPU seconds that it took."""
 
 
-def run_chunk(
-    first: int, number: int, kind: dict[str, bool]
-) -> tuple[list[SimulationOutcome], list[str], float]:
-    """Runs some seeds; returns what became of them, what failed, and the seconds it took."""
-    began, outcomes, failures = time.monotonic(), [], []
-    for seed in range(first, first + number):
+class Campaign(NamedTuple):
+    """The arguments of `run_seed` that make a seed a different fleet."""
+
+    recipe: str | None
+    has_shards: bool
+    has_relays: bool
+
+    @property
+    def state_path(self) -> Path:
+        """The file with its progress."""
+        parts = (STATE.stem, self.recipe, "shards" * self.has_shards, "relays" * self.has_relays)
+        return STATE.with_stem("-".join(filter(None, parts)))
+
+    def run_one(self, seed: int) -> Result:
+        """Runs a seed."""
+        began = time.process_time()
+        outcome: SimulationOutcome | str
         try:
-            outcomes.append(run_seed(seed, **kind))
+            outcome = run_seed(seed, **self._asdict())
         except Exception as error:
             notes = "\n".join(getattr(error, "__notes__", ()))
-            failures.append(f"{type(error).__name__}: {error}\n{notes}")
-    return outcomes, failures, time.monotonic() - began
+            outcome = f"{type(error).__name__}: {error}\n{notes}"
+        return outcome, time.process_time() - began
+
+    def run(self, seeds: Sequence[int], num_processes: int) -> Generator[Result, None, None]:
+        """Yields the results of seeds in their order."""
+        if num_processes == 1:
+            yield from map(self.run_one, seeds)
+            return
+        # Workers are not forked, because the caller may have gRPC's threads.
+        with ProcessPoolExecutor(num_processes, multiprocessing.get_context("spawn")) as pool:
+            yield from pool.map(self.run_one, seeds)
 
 
-def run_all(sums: Sums, first: int, seeds: int, code: str, kind: dict[str, bool]) -> Iterator[str]:
-    """Runs what is missing, and yields what fails; ``sums`` and the state grow meanwhile."""
-    numbers = {at: min(CHUNK, first + seeds - at) for at in range(first, first + seeds, CHUNK)}
-    due = {at: number for at, number in numbers.items() if sums.chunks.get(str(at)) != number}
-    began, total, done, num_failed = time.monotonic(), sum(due.values()), 0, 0
-    # Workers are not forked, because the caller may have gRPC's threads.
-    with ProcessPoolExecutor(os.cpu_count(), multiprocessing.get_context("spawn")) as pool:
-        # Last first: what a proof that was cut short has not come to.
-        work = {at: pool.submit(run_chunk, at, due[at], kind) for at in reversed(due)}
-        for at, chunk in work.items():
-            outcomes, failures, seconds = chunk.result()
-            yield from failures
-            num_failed += len(failures)
-            if num_failed >= MOST_FAILURES:
-                pool.shutdown(cancel_futures=True)
-                return
-            if not failures:
-                for outcome in outcomes:
-                    sums.add(outcome)
-                sums.chunks[str(at)], sums.seconds = due[at], sums.seconds + seconds
-                state_path(**kind).write_text(sums.to_json(code))
-            done += due[at]
+def record(results: Iterator[Result], total: int, sums: Sums, code: str, state: Path) -> int:
+    """Adds each result to ``sums`` and the state, or prints it. Returns the number of failures."""
+    began = time.monotonic()
+    num_failed = 0
+    for done, (outcome, seconds) in enumerate(results, 1):
+        if isinstance(outcome, str):
+            print(f"\n{outcome}", flush=True)
+            num_failed += 1
+            if num_failed == MOST_FAILURES:
+                break
+        else:
+            sums.add(outcome)
+            sums.seconds += seconds
+            # A kill in the middle of the write must not cost the earlier seeds.
+            partial = state.with_suffix(".partial.json")
+            partial.write_text(sums.to_json(code))
+            partial.replace(state)
+        if done % PROGRESS_EVERY == 0:
             rest_s = (time.monotonic() - began) * (total - done) / done
             print(f"{done} of {total}, {num_failed} failed, {rest_s:.0f} s to go", file=sys.stderr)
+    return num_failed
 
 
 def mean(total: tuple[float, int]) -> float:
@@ -175,6 +199,8 @@ def show(sums: Sums) -> None:
     """Prints the sums."""
     number = sum(sums.fleets.values())
     print(f"{number} fleets, {sums.seconds:.0f} s of one core")
+    for recipe, count in sorted(sums.recipes.items()):
+        print(f"  with recipe {recipe}: {count}")
     print(f"rounds published: {sums.rounds}; terms led: {sums.terms}")
     for mode in ("one", "off", "one-or-degrade"):
         print(f"  versions held by a learner and lost, replication {mode}: {sums.lost[mode]}")
@@ -196,20 +222,25 @@ def show(sums: Sums) -> None:
 @click.command()
 @click.option("--seeds", default=20_000, show_default=True, help="how many")
 @click.option("--first", default=1_000_000, show_default=True, help="the first one")
+@click.option("--recipe", type=click.Choice(list(RECIPES)), help="replace the drawn recipes")
+@click.option("--processes", type=click.IntRange(1), help="how many; by default one per core")
 @click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
 @click.option("--relays", is_flag=True, help="put learners in sites with relays, and their faults")
-def main(seeds: int, first: int, *, shards: bool, relays: bool) -> None:
+def main(
+    seeds: int, first: int, recipe: str | None, processes: int | None, *, shards: bool, relays: bool
+) -> None:
     """Simulates the fleet of each seed. Exits with code 1 if any breaks an invariant."""
-    kind = {"has_shards": shards, "has_relays": relays}
-    code, state = code_digest(), state_path(**kind)
+    campaign = Campaign(recipe, has_shards=shards, has_relays=relays)
+    code = code_digest()
+    state = campaign.state_path
     sums = Sums.from_json(state.read_text() if state.exists() else "", code)
-    kept = {str(at) for at in range(first, first + seeds, CHUNK)}
-    if not set(sums.chunks) <= kept:
+    wanted = set(range(first, first + seeds))
+    if not wanted.issuperset(sums.seeds):
         sums = Sums()  # of other seeds
-    num_failed = 0
-    for failure in run_all(sums, first, seeds, code, kind):
-        num_failed += 1
-        print(f"\n{failure}", flush=True)
+    due = sorted(wanted.difference(sums.seeds))
+    with closing(campaign.run(due, processes or os.cpu_count() or 1)) as results:
+        num_failed = record(results, len(due), sums, code, state)
+    print(f"seeds {first} to {first + seeds - 1}")
     show(sums)
     print(f"code {code[:16]}, Python {platform.python_version()}, torch {torch.__version__}")
     if num_failed:

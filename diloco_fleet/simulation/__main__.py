@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import click
 
+from decoupled_diloco.recipes import RECIPES
 from diloco_fleet.simulation.run import run_seed
 
 
 @click.command()
+@click.option("--recipe", type=click.Choice(list(RECIPES)), help="replace the drawn recipe")
 @click.option("--lost-hub", is_flag=True, help="partition the hub and force a promotion")
 @click.option("--shards", is_flag=True, help="give each synchronizer shards, with their faults")
 @click.option("--relays", is_flag=True, help="put learners in sites with relays, and their faults")
 @click.argument("seeds", nargs=-1, required=True, type=int)
-def main(seeds: tuple[int, ...], *, lost_hub: bool, shards: bool, relays: bool) -> None:
+def main(
+    seeds: tuple[int, ...], recipe: str | None, *, lost_hub: bool, shards: bool, relays: bool
+) -> None:
     """Simulates the fleet of each seed and prints its outcome; stops at a broken invariant."""
     for seed in seeds:
-        click.echo(run_seed(seed, is_hub_lost=lost_hub, has_shards=shards, has_relays=relays))
+        outcome = run_seed(
+            seed, recipe=recipe, is_hub_lost=lost_hub, has_shards=shards, has_relays=relays
+        )
+        click.echo(outcome)
 
 
 if __name__ == "__main__":

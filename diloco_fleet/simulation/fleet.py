@@ -187,8 +187,12 @@ class Fleet:
 
 
 def _tensors(num_fragments: int, *, has_shards: bool) -> list[TensorSpec]:
-    """With shards, fragments have one to four slabs, and tensors and rows cross their bounds."""
-    shapes: list[tuple[int, ...]] = [(2, 2)] + [(3,)] * num_fragments
+    """Returns an embedding, then wide and tall matrices and a vector.
+
+    With shards, fragments have one to four slabs, and tensors and rows cross their bounds.
+    """
+    matrices = itertools.islice(itertools.cycle(((3, 4), (4, 3))), num_fragments - 1)
+    shapes: list[tuple[int, ...]] = [(5, 2), *matrices, (3,)]
     if has_shards:
         rows = itertools.islice(itertools.cycle((7, 4, 7, 2)), len(shapes))
         shapes = [(count, SMALL_SLAB // 3) for count in rows]

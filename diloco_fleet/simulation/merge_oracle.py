@@ -1,4 +1,4 @@
-"""Repeats the paper's merge in fp64 with NumPy alone, independently of the shipped merge."""
+"""Repeats the paper's merge and the flattening in fp64, independently of the shipped code."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ _ROUNDING: Final = {"fp32": 0.0, "bf16": 2.0**-8, "int4": 1.01 / 14}
 """By codec, the most that rounding changes an element, relative to the largest one."""
 _ARITHMETIC: Final = 1e-5
 """The same for sums in fp32, relative to their terms."""
+_FLATTENING: Final = 2.0**-8
+"""The same for a flattened matrix, relative to its norm. Its products keep 12 bits of a factor."""
 
 
 def unit_sizes(fragment: Fragment, granularity: str) -> list[int]:
@@ -79,6 +81,19 @@ def check_round(
         error = (merged - _over(mean, extent) * length) * extent
         most = 2 * length * (norms(moved) + _ARITHMETIC)
     assert (norms(error) <= most).all(), "a round is not the merge of its pushes"
+
+
+def check_flattening(flat: Floats, merged: Floats) -> None:
+    """Checks a flattened matrix against the singular values of the merged one, both fp32 [m, n]."""
+    norm = np.linalg.norm(merged.astype(np.float64))
+    if norm == 0:
+        assert not flat.any(), "flattening has moved a matrix without a gradient"
+        return
+    left, values, right = np.linalg.svd(merged / norm, full_matrices=False)
+    values *= math.sqrt(len(values))
+    values = values / (values**2 + 1 / 4) + values / 8
+    exact = left * (values / np.linalg.norm(values)) @ right
+    assert np.linalg.norm(flat / norm - exact) <= _FLATTENING, "a matrix is flattened wrongly"
 
 
 def _over(above: Floats | Doubles, below: Doubles) -> Doubles:

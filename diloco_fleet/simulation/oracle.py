@@ -20,6 +20,7 @@ from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
+from decoupled_diloco.recipes import FAST
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -28,7 +29,7 @@ from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import Incarnation, Version
 from diloco_fleet.simulation.lease_store import LeaseStore
 from diloco_fleet.simulation.lineages import Key, Lineages, Span
-from diloco_fleet.simulation.merge_oracle import check_round, unit_sizes
+from diloco_fleet.simulation.merge_oracle import check_flattening, check_round, unit_sizes
 from diloco_fleet.simulation.relay_oracle import SiteSum, SumOracle, Weighted
 from diloco_fleet.simulation.shard_oracle import ShardOracle
 from synchronizer_server.core import effects as fx
@@ -380,13 +381,21 @@ class Oracle:
         is_early = global_step <= 3 * num_fragments
         if settings.outer_optimizer == "isoloco-wide":
             matrices = matrices_in(spec.pieces, of_vocabulary(self._layout) if is_early else ())
-            MatrixWork(list(matrices), flatten).apply(vector := merged.dense())
+            MatrixWork(list(matrices), self._flatten).apply(vector := merged.dense())
             return Sum(vector)
         is_spared = spec.role is Role.EMBEDDING and is_early
         if settings.outer_optimizer == "isoloco" and not is_spared:
             tiling = Tiling(spec.pieces, settings.outer_tile, 0, spec.num_elements)
             return Sum(tiling.flattened(merged))
         return merged
+
+    def _flatten(self, matrix: Floats) -> None:
+        merged = matrix.copy()
+        flatten(matrix)
+        check_flattening(matrix, merged)
+        if self._settings.recipe == FAST:
+            matrix *= merged != 0
+        self._counts["matrices_flattened"] += not np.array_equal(matrix, merged)
 
     def _adam(self, global_step: int, accepted: list[_Accepted]) -> GatedAdam | None:
         if self._settings.outer_optimizer != "cgad":
@@ -514,9 +523,10 @@ class Oracle:
         sent = self._sent.get(
             (key.learner_id, key.incarnation, key.global_step, base, staged.encoding.digest)
         )
-        if sent is not None and staged.encoding.codec == "fp32":
-            vector = base_copy - sent[1]
-        else:  # only the bytes of a falsified or rounded push say what it holds
+        if sent is not None and not self._settings.error_feedback:
+            codec = get_codec(staged.encoding.codec)
+            vector = codec.decode(codec.encode(base_copy - sent[1]), len(base_copy))
+        else:  # only its bytes say what a push holds that is falsified or has a residual
             vector = decoded
         newest = engine.updates.version(key.fragment)
         if base.digest != newest.digest:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.simulation.convergence import StoreLostError, check_convergence, run_until
 from diloco_fleet.simulation.faults import Faults, Profile
@@ -32,6 +33,10 @@ _PROFILE_WEIGHTS: Final = {
     Profile.RESTORED_LEASE_STORE: 3,
 }
 
+_INTERVAL: Final = ("sync_interval", "num_fragments")
+_SHARE_WITH_RECIPE_INTERVAL: Final = 0.1
+"""Few fleets take the recipe's H and P, because they then merge most fragments only once."""
+
 _SITES: Final = (
     ("east", "east"),
     ("", "east", "east"),
@@ -50,6 +55,7 @@ class SimulationOutcome:
     Attributes:
         seed: its seed.
         profile: which faults it had.
+        recipe: the recipe of its run.
         replication: its replication mode.
         num_rounds: rounds published.
         rounds_lost: versions that a learner held and that are not on the final lineage.
@@ -62,6 +68,7 @@ class SimulationOutcome:
 
     seed: int
     profile: Profile
+    recipe: str
     replication: str
     num_rounds: int
     rounds_lost: int
@@ -75,6 +82,7 @@ class SimulationOutcome:
 def run_seed(
     seed: int,
     *,
+    recipe: str | None = None,
     is_hub_lost: bool = False,
     has_shards: bool = False,
     has_relays: bool = False,
@@ -84,6 +92,7 @@ def run_seed(
 
     Args:
         seed: decides the fleet, its faults and all timing.
+        recipe: replaces the drawn recipe, with all its values.
         is_hub_lost: plays the lost-hub scenario instead of drawn faults.
         has_shards: gives each synchronizer two or three shards.
         has_relays: puts learners in one or two sites, each with one or two relays.
@@ -93,6 +102,7 @@ def run_seed(
         Exception: an invariant broke (``AssertionError``) or the shipped code failed. A note gives
             the command that repeats it, and the state of the fleet.
     """
+    recipe = settings["recipe"] = recipe or recipe_of(seed)
     profile, fleet, faults = _draw(
         seed, settings, is_hub_lost=is_hub_lost, has_shards=has_shards, has_relays=has_relays
     )
@@ -113,7 +123,7 @@ def run_seed(
             options = (
                 "--lost-hub " * is_hub_lost + "--shards " * has_shards + "--relays " * has_relays
             )
-            command = f"python -m diloco_fleet.simulation {options}{seed}"
+            command = f"python -m diloco_fleet.simulation --recipe {recipe} {options}{seed}"
             error.add_note(f"seed {seed} ({profile}): repeat with `{command}`\n{fleet.describe()}")
             raise
         return _outcome(seed, profile, fleet, len(lost))
@@ -126,7 +136,11 @@ def _draw(
     rng = random.Random(seed)
     profile = Profile.LOST_HUB if is_hub_lost else profile_of(seed)
     num_synchronizers = 3 if rng.random() < (0.5 if is_hub_lost else 0.2) else 2
-    drawn, num_shards = draw_settings(rng, profile), 0
+    drawn = draw_settings(rng, profile, settings["recipe"])
+    if random.Random(f"interval {seed}").random() < _SHARE_WITH_RECIPE_INTERVAL:
+        own = RunSettings.defaults_of(drawn.recipe)
+        drawn = replace(drawn, **{x: own[x] for x in _INTERVAL if x in own})
+    num_shards = 0
     if has_shards:
         drawn, num_shards = draw_sharded_settings(rng, drawn), rng.choice((2, 2, 3))
         if not is_hub_lost and rng.random() < 0.3:
@@ -156,11 +170,19 @@ def profile_of(seed: int) -> Profile:
     return rng.choices(list(_PROFILE_WEIGHTS), list(_PROFILE_WEIGHTS.values()))[0]
 
 
-def draw_settings(rng: random.Random, profile: Profile) -> RunSettings:
-    """Draws the settings of a small run with short time-outs."""
+def recipe_of(seed: int) -> str:
+    """Returns the recipe that a seed draws, which is mostly the default."""
+    return random.Random(f"recipe {seed}").choice((FAST, FAST, CLASSIC))
+
+
+def draw_settings(rng: random.Random, profile: Profile, recipe: str = FAST) -> RunSettings:
+    """Draws the settings of a small run with short time-outs.
+
+    The recipe's values replace the drawn ones, except for H and P.
+    """
     num_fragments = rng.randint(3, 5)
     has_stable_synchronizers = profile in {Profile.CALM, Profile.LEARNERS}
-    return RunSettings(
+    drawn = RunSettings(
         run_id="simulated",
         num_learners=rng.randint(2, 4),
         quorum=1 if has_stable_synchronizers else rng.choice((1, 1, 2)),
@@ -180,6 +202,8 @@ def draw_settings(rng: random.Random, profile: Profile) -> RunSettings:
         push_floor_s=0.4,
         push_timeout_s=2.5,
     )
+    own = RunSettings.defaults_of(recipe)
+    return replace(drawn, **{x: own[x] for x in own if x not in _INTERVAL})
 
 
 def draw_sharded_settings(rng: random.Random, settings: RunSettings) -> RunSettings:
@@ -239,6 +263,7 @@ def _outcome(seed: int, profile: Profile, fleet: Fleet, rounds_lost: int) -> Sim
     return SimulationOutcome(
         seed=seed,
         profile=profile,
+        recipe=fleet.settings.recipe,
         replication=fleet.settings.replication,
         num_rounds=fleet.oracle.num_rounds_published,
         rounds_lost=rounds_lost,
