@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Container
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
 from benchmarks.proofs import simulation
+from diloco_fleet.simulation.run import run_seed
 
 pytestmark = pytest.mark.release
 
@@ -16,7 +19,6 @@ pytestmark = pytest.mark.release
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "simulation.json"
     monkeypatch.setattr(simulation, "STATE", path)
-    monkeypatch.setattr(simulation, "CHUNK", 2)
     return path
 
 
@@ -34,14 +36,8 @@ def test_it_goes_on_where_it_stopped_and_says_the_same(
     state.unlink()
     prove("--seeds", "4", "--first", "40")
 
-    def is_new(first: int, number: int, kind: dict[str, bool]) -> object:
-        assert first == 44, "the others have held"
-        return run_chunk(first, number, kind)
-
-    run_chunk = simulation.run_chunk
-    monkeypatch.setattr(simulation, "ProcessPoolExecutor", InThisProcess)
-    monkeypatch.setattr(simulation, "run_chunk", is_new)
-    rest = prove("--seeds", "6", "--first", "40")
+    monkeypatch.setattr(simulation, "run_seed", failing_in(range(40, 44)))
+    rest = prove("--seeds", "6", "--first", "40", "--processes", "1")
     told = [[x for x in lines if " s of one core" not in x and " to go" not in x]
             for lines in (whole[1], rest[1])]  # fmt: skip
     assert told[0] == told[1]
@@ -71,43 +67,25 @@ def test_other_code_starts_anew(state: Path, monkeypatch: pytest.MonkeyPatch) ->
 def test_a_failing_seed_is_reported_and_never_counts_as_passed(
     state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(simulation, "ProcessPoolExecutor", InThisProcess)
-    monkeypatch.setattr(simulation, "run_seed", fails)
-    code, lines = prove("--seeds", "4", "--first", "40")
-    assert code == 1
-    assert "AssertionError: seed 41 is broken" in lines
-    assert "no invariant was broken" not in lines
-    assert not state.exists()
+    arguments = "--seeds", "3", "--first", "40", "--processes", "1", "--recipe", "fast"
+    monkeypatch.setattr(simulation, "run_seed", failing_in({41}))
+    for _ in range(2):
+        code, lines = prove(*arguments)
+        assert code == 1
+        assert "AssertionError: seed 41 is broken" in lines
+        assert "no invariant was broken" not in lines
+        assert "  with recipe fast: 2" in lines
+    monkeypatch.setattr(simulation, "run_seed", failing_in({40, 42}))
+    code, lines = prove(*arguments)
+    assert code == 0, "the seeds that have passed do not run again"
+    assert "  with recipe fast: 3" in lines
+    assert not state.exists(), "a recipe has its own progress"
 
 
-def fails(seed: int, **_: object) -> object:
-    raise AssertionError(f"seed {seed} is broken")
+def failing_in(seeds: Container[int]) -> Callable[..., object]:
+    def run(seed: int, **options: Any) -> object:
+        if seed in seeds:
+            raise AssertionError(f"seed {seed} is broken")
+        return run_seed(seed, **options)
 
-
-class InThisProcess:
-    """An executor without processes: what is patched is patched there, too."""
-
-    def __init__(self, *_: object) -> None:
-        """As the real one."""
-
-    def __enter__(self) -> InThisProcess:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Nothing is to be ended."""
-
-    def shutdown(self, *, cancel_futures: bool) -> None:
-        assert cancel_futures
-
-    def submit(self, call, *arguments):  # type: ignore[no-untyped-def]
-        return Done(call(*arguments))
-
-
-class Done:
-    """A future that is there."""
-
-    def __init__(self, value: object) -> None:
-        self._value = value
-
-    def result(self) -> object:
-        return self._value
+    return run

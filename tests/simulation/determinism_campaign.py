@@ -42,7 +42,7 @@ from tests.support.scripted.schedule import (
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks" / "proofs"
 NUM_LEARNERS = 4
-SETTINGS = RunSettings(num_learners=NUM_LEARNERS, num_fragments=8, sync_interval=8)
+SETTINGS = RunSettings.from_recipe(num_learners=NUM_LEARNERS, num_fragments=8, sync_interval=8)
 UNDISTURBED = 0
 NUM_FLEETS = 6
 NUM_TICKS = 150

@@ -23,7 +23,7 @@ from diloco_fleet.simulation.faults import Faults, Profile, around
 from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.learner import FlatModel, SimulatedLearner
 from diloco_fleet.simulation.oracle import BeyondGuaranteesError
-from diloco_fleet.simulation.run import draw_settings, running
+from diloco_fleet.simulation.run import draw_settings, recipe_of, running
 from learner_client import Learner, SnapshotDirectory, TrainingState, load_training_state
 from learner_client.checkpoint.saved_state import saved_state_from
 
@@ -172,7 +172,7 @@ def run_recovery_seed(seed: int, folder: Path) -> Counter[str]:
     rng, snapshots, captured = random.Random(f"recovery {seed}"), SnapshotDirectory(folder), set()
     profile = rng.choice((Profile.SINGLE, Profile.MULTI))
     settings = replace(
-        draw_settings(rng, profile),
+        draw_settings(rng, profile, recipe_of(seed)),
         snapshot_every=rng.randint(3, 7),
         snapshot_timeout_s=4.0,
         keep_snapshots=rng.choice((1, 3)),

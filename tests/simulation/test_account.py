@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from diloco_fleet.simulation.run import recipe_of
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.health.shares import Cause
 from synchronizer_server.leader.status import status_message
@@ -43,7 +44,7 @@ def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
     ]
     has_leases = seed % 2 == 1
     settings = {"num_fragments": rng.choice((4, 6, 12)), **(LEASES if has_leases else {})}
-    with marked_fleet(*sites, seed=seed, **settings) as fleet:
+    with marked_fleet(*sites, seed=seed, recipe=recipe_of(seed), **settings) as fleet:
         victims = [None, *rng.choices(fleet.learners, k=2)]
         rng.shuffle(victims)
         for number, victim in enumerate(victims):
@@ -61,8 +62,12 @@ def test_reported_shares_match_the_model_through_kills_and_a_failover(seed):
             assert set() < listed_as_merged(fleet) <= set(samples_in_model(fleet))
 
 
-def test_healthy_fleet_keeps_its_work_and_repeats_no_sample_in_a_failover():
-    with marked_fleet(Site(), Site(batch=6), **LEASES) as fleet:
+@pytest.mark.parametrize(
+    ("recipe", "least", "most"),
+    [("fast", 0, 0.02), pytest.param("classic", 0.05, 2 / 12, marks=pytest.mark.release)],
+)
+def test_healthy_fleet_keeps_its_work_and_repeats_no_sample_in_a_failover(recipe, least, most):
+    with marked_fleet(Site(), Site(batch=6), recipe=recipe, **LEASES) as fleet:
         fleet.run_to(4)
         for own in map(fleet.engine.core.state.account.of, ("l0", "l1")):
             assert own.discarded < 0.01 * own.settled
@@ -71,7 +76,7 @@ def test_healthy_fleet_keeps_its_work_and_repeats_no_sample_in_a_failover():
         state = fleet.engine.core.state
         small, large = (state.account.of(x) for x in ("l0", "l1"))
         assert large.tokens_per_sync == pytest.approx(3 * small.tokens_per_sync, rel=0.1)
-        assert 0.05 < small.overwritten / small.settled < 2 / 12
+        assert least < small.overwritten / small.settled < most
         assert small.work.merged_share == pytest.approx(fleet.merged_share("l0"), abs=0.03)
         assert state.data.totals.returned == 0
         assert not warnings_of(fleet)
@@ -128,7 +133,9 @@ def test_lasting_congestion_is_warned_of_until_it_ends():
     ("push_s", "sync_interval", "cause"), [(5, 12, Cause.LATE_UPDATES), (1.2, 4, Cause.SHORT_SYNC)]
 )
 def test_few_fragments_on_a_busy_link_are_warned_of(push_s, sync_interval, cause):
-    with marked_fleet(Site(push_s=push_s), num_fragments=4, sync_interval=sync_interval) as fleet:
+    """The default recipe keeps these steps."""
+    settings = {"recipe": "classic", "num_fragments": 4, "sync_interval": sync_interval}
+    with marked_fleet(Site(push_s=push_s), **settings) as fleet:
         fleet.run_to(10)
         assert fleet.merged_share("l0") < 0.7
         assert cause in warnings_of(fleet)["l0"]

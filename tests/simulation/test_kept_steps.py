@@ -11,7 +11,7 @@ from synchronizer_server.core import events as ev
 from tests.simulation.test_account import LEASES, listed_as_merged, samples_in_model, warnings_of
 from tests.support.marked_fleet import MarkedFleet, Site, marked_fleet
 
-FAST = {"recipe": "fast", "num_fragments": 12, "sync_interval": 12}
+INTERVAL = {"num_fragments": 12, "sync_interval": 12}
 PLAIN_MEAN = {"outer_optimizer": "sgd", "outer_learning_rate": 1.0}
 
 
@@ -31,7 +31,7 @@ def assert_no_step_is_merged_twice(fleet: MarkedFleet) -> None:
 
 
 def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model():
-    with marked_fleet(Site(), Site(step_s=3), **FAST, **PLAIN_MEAN, **LEASES) as fleet:
+    with marked_fleet(Site(), Site(step_s=3), **INTERVAL, **PLAIN_MEAN, **LEASES) as fleet:
         fleet.run_to(6)
         state = fleet.engine.core.state
         for name, least in (("l0", 0.98), ("l1", 0.9)):
@@ -51,7 +51,7 @@ def test_site_that_is_three_times_slower_gets_nearly_all_its_work_into_the_model
 def test_no_step_is_merged_twice_through_kills_a_failover_and_a_rollback(seed):
     rng = random.Random(seed)
     sites = [Site(), Site(rng.choice((1, 3)), 6, rng.choice((0, 1.5))), Site(1.5, 1)]
-    with marked_fleet(*sites, seed=seed, **FAST, **PLAIN_MEAN, **LEASES) as fleet:
+    with marked_fleet(*sites, seed=seed, **INTERVAL, **PLAIN_MEAN, **LEASES) as fleet:
         fleet.run_to(rng.uniform(2, 3))
         fleet.restart(rng.choice(fleet.learners), rng.uniform(1, 20))
         fleet.run_to(rng.uniform(4, 5))

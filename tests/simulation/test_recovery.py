@@ -31,7 +31,9 @@ from tests.support.scripted.schedule import (
 
 def spec(**settings) -> FleetSpec:
     defaults = {"num_learners": 3, "num_fragments": 6, "sync_interval": 6, "startup_wait_s": 1.0}
-    return FleetSpec(seed=5, settings=RunSettings(**(defaults | settings)), recover="peer")
+    return FleetSpec(
+        seed=5, settings=RunSettings.from_recipe(**(defaults | settings)), recover="peer"
+    )
 
 
 def play(story: Callable[[ScriptedFleet], Awaitable[None]], of: FleetSpec | None = None) -> None:

@@ -38,7 +38,7 @@ RELEASE = pytest.mark.release
 
 def fleet_of(num_learners: int, seed: int = 5, **settings) -> FleetSpec:
     defaults = {"num_learners": num_learners, "num_fragments": 6, "sync_interval": 6}
-    return FleetSpec(seed=seed, settings=RunSettings(**(defaults | settings)))
+    return FleetSpec(seed=seed, settings=RunSettings.from_recipe(**(defaults | settings)))
 
 
 SPEC = fleet_of(3)
@@ -187,6 +187,7 @@ def test_a_fleet_of_one_publishes_what_its_learner_has():
     """RDA, learning rate 1, no momentum, lossless: the published copy is the local fragment."""
     spec = fleet_of(
         1,
+        outer_optimizer="nesterov",
         codec_up="fp32",
         codec_down="fp32",
         outer_learning_rate=1.0,
@@ -317,7 +318,7 @@ def test_two_processes_agree_on_every_bit():
         "from tests.support.scripted.fleet import run_fleet\n"
         "from tests.support.scripted.learner import FleetSpec\n"
         "from tests.support.scripted.schedule import rough_schedule\n"
-        "settings = RunSettings(num_learners=3, num_fragments=6, sync_interval=6)\n"
+        "settings = RunSettings.from_recipe(num_learners=3, num_fragments=6, sync_interval=6)\n"
         "schedule = rough_schedule(3, 3, 20, fault_rate=0.3)\n"
         "print(run_fleet(FleetSpec(seed=5, settings=settings), schedule).sha256)\n"
     )

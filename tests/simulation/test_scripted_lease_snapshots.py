@@ -48,7 +48,9 @@ def spec(path: Path, **settings: object) -> FleetSpec:
         "data_mode": "leases", "data_length": LENGTH, "data_lease_length": 7,
     }  # fmt: skip
     return FleetSpec(
-        seed=5, settings=RunSettings(**(defaults | settings)), snapshots=path / str(next(COUNT))
+        seed=5,
+        settings=RunSettings.from_recipe(**(defaults | settings)),
+        snapshots=path / str(next(COUNT)),
     )
 
 

@@ -36,7 +36,7 @@ from tests.support.tiers import for_release
 LENGTH = 90
 SPEC = FleetSpec(
     seed=3,
-    settings=RunSettings(
+    settings=RunSettings.from_recipe(
         num_learners=2, num_fragments=6, sync_interval=6, data_mode="leases", data_length=LENGTH,
         data_lease_length=10,
     ),

@@ -41,7 +41,9 @@ def spec(path: Path, **settings: object) -> FleetSpec:
     """Three learners, in a separate directory because the store is on a real disk."""
     defaults = {"num_learners": 3, "quorum": 3, "num_fragments": 6, "sync_interval": 6}
     return FleetSpec(
-        seed=5, settings=RunSettings(**(defaults | settings)), snapshots=path / str(next(COUNT))
+        seed=5,
+        settings=RunSettings.from_recipe(**(defaults | settings)),
+        snapshots=path / str(next(COUNT)),
     )
 
 

@@ -47,7 +47,7 @@ class MarkedFleet(Fleet):
     """A leader, a standby, and learners ``l0``, ``l1`` and so on. Step i moves element i."""
 
     def __init__(self, sites: Sequence[Site], seed: int, **changes) -> None:
-        settings = RunSettings(
+        settings = RunSettings.from_recipe(
             **{"num_fragments": 6, "sync_interval": 12, **changes},
             run_id="marked",
             num_learners=len(sites),
