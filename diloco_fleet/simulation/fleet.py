@@ -53,7 +53,7 @@ class Fleet:
         self.counts: Counter[str] = Counter()
         self.network = Network(self.scheduler, random.Random(rng.random()))
         self.lease_store = LeaseStore(self.network, settings.lease_timeout_s / 2)
-        layout = layout_in(settings, _tensors(settings.num_fragments, has_shards=num_shards > 0))
+        layout = layout_in(settings, _tensors(settings, has_shards=num_shards > 0))
         self.oracle = Oracle(settings, layout, self.lease_store, self.counts)
         self.oracle.has_standby = num_synchronizers > 1
         self.environment = environment = Environment(
@@ -186,17 +186,21 @@ class Fleet:
         return "\n".join(lines)
 
 
-def _tensors(num_fragments: int, *, has_shards: bool) -> list[TensorSpec]:
+def _tensors(settings: RunSettings, *, has_shards: bool) -> list[TensorSpec]:
     """Returns an embedding, then wide and tall matrices and a vector.
 
     With shards, fragments have one to four slabs, and tensors and rows cross their bounds.
     """
-    matrices = itertools.islice(itertools.cycle(((3, 4), (4, 3))), num_fragments - 1)
+    matrices = itertools.islice(itertools.cycle(((3, 4), (4, 3))), settings.num_fragments - 1)
     shapes: list[tuple[int, ...]] = [(5, 2), *matrices, (3,)]
     if has_shards:
         rows = itertools.islice(itertools.cycle((7, 4, 7, 2)), len(shapes))
         shapes = [(count, SMALL_SLAB // 3) for count in rows]
-    embedding = TensorSpec(name="embedding", shape=shapes[0], dtype="float32", role=Role.EMBEDDING)
+    # The default recipe flattens an embedding only if it is tied, so fleets need both kinds.
+    aliases = ("head",) if settings.num_learners % 2 else ()
+    embedding = TensorSpec(
+        name="embedding", shape=shapes[0], dtype="float32", role=Role.EMBEDDING, aliases=aliases
+    )
     return [embedding] + [
         TensorSpec(name=f"layers.{i}.weight", shape=shape, dtype="float32", role=Role.BODY)
         for i, shape in enumerate(shapes[1:])

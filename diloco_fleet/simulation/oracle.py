@@ -20,7 +20,7 @@ from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
 from decoupled_diloco.outer.optimizers.isoloco import Tiling
 from decoupled_diloco.outer.optimizers.isoloco_wide import flatten
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.rpc.wire import incarnation_from, version_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.fragment_log import FileId, FragmentLog
@@ -379,8 +379,12 @@ class Oracle:
         num_fragments = self._layout.num_fragments
         settings, spec = self._settings, self._layout.fragments[global_step % num_fragments]
         is_early = global_step <= 3 * num_fragments
-        if settings.outer_optimizer == "isoloco-wide":
-            matrices = matrices_in(spec.pieces, of_vocabulary(self._layout) if is_early else ())
+        if settings.outer_optimizer in {"isoloco-wide", "isoloco-dense"}:
+            spared = of_vocabulary(self._layout) if is_early else set()
+            if settings.outer_optimizer == "isoloco-dense":
+                untied = (x for x in self._layout.tensors if not x.aliases)
+                spared |= {x.name for x in untied if x.role is Role.EMBEDDING}
+            matrices = matrices_in(spec.pieces, spared)
             MatrixWork(list(matrices), self._flatten).apply(vector := merged.dense())
             return Sum(vector)
         is_spared = spec.role is Role.EMBEDDING and is_early
@@ -393,7 +397,7 @@ class Oracle:
         merged = matrix.copy()
         flatten(matrix)
         check_flattening(matrix, merged)
-        if self._settings.recipe == FAST:
+        if self._settings.recipe != CLASSIC:
             matrix *= merged != 0
         self._counts["matrices_flattened"] += not np.array_equal(matrix, merged)
 

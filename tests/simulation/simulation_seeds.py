@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decoupled_diloco.recipes import RECIPES
+from decoupled_diloco.recipes import CLASSIC, FAST
 from diloco_fleet.simulation.run import SimulationOutcome, run_seed
 
 NUM_SEEDS = 2000
@@ -22,6 +22,6 @@ def check_outcomes(outcomes: list[SimulationOutcome]) -> None:
     assert sum(x.num_terms for x in outcomes) > size, "hardly a failover"
     faults = sum(n for x in outcomes for k, n in x.counts.items() if "_at_" in k or "fault" in k)
     assert faults > size, "hardly a fault"
-    assert {x.recipe for x in outcomes} == RECIPES.keys()
+    assert {x.recipe for x in outcomes} == {FAST, CLASSIC}
     for name in ("matrices_flattened", "updates_that_kept_steps"):
         assert sum(x.counts[name] for x in outcomes) > size, name

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from decoupled_diloco.recipes import FAST, RECIPES
 from decoupled_diloco.values import versions
 from diloco_fleet.simulation.run import run_seed
 from diloco_fleet.simulation.shard_faults import (
@@ -46,7 +47,9 @@ def test_no_invariant_is_broken_by_drawn_faults(seeds):
 @pytest.mark.parametrize("has_relays", [False, pytest.param(True, marks=RELEASE)])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 16), marks=RELEASE)])
 def test_matrices_that_lie_across_shards_are_flattened_whole_under_faults(seeds, has_relays):
-    check_seeds(seeds, has_relays=has_relays, outer_optimizer="isoloco-wide")
+    optimizer = RECIPES[FAST]["outer_optimizer"]
+    outcomes = check_seeds(seeds, has_relays=has_relays, outer_optimizer=optimizer)
+    assert sum(x.counts["matrices_flattened"] for x in outcomes) > len(seeds)
 
 
 @pytest.mark.parametrize("seeds", [(), pytest.param(range(12), marks=RELEASE)])
