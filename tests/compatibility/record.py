@@ -4,8 +4,8 @@
 
 The parts are ``surface`` and ``files``, from 0.2.0 on ``shards`` and ``chart``, from 0.3.0 on
 ``sharded-snapshot``, ``index`` and ``islands``, from 0.4.0 on ``tapes``, ``branch`` and
-``states``, and from 0.5.0 on ``scripts``. The parts ``files``, ``shards``, ``index`` and ``branch``
-are large, and end with 0.4.0; they run only if they are named.
+``states``, from 0.5.0 on ``scripts``, and from 0.6.0 on ``default``. The parts ``files``,
+``shards``, ``index`` and ``branch`` are large, and end with 0.4.0; they run only if they are named.
 
 Run it only to record more than is recorded already. It extracts the release's commit from the git
 history and calls itself again with that source first on the path.
@@ -30,6 +30,7 @@ import torch
 import yaml
 
 import learner_client
+from decoupled_diloco.settings import RunSettings
 from learner_client.integrations.dcp import save_checkpoint
 from tests.compatibility import charts, stored, surface
 from tests.compatibility.versions import ROOT, Source, extract_released, pack, recorded
@@ -217,10 +218,18 @@ def record_scripts(_source: Source, target: Path) -> None:
     record(target / "scripts")
 
 
+def record_default(_source: Source, target: Path) -> None:
+    """The store and the tape of a run with the default recipe."""
+    from tests.compatibility.record_default import record
+
+    record(target / "default.tar.xz")
+
+
 def record_tapes(source: Source, target: Path) -> None:
     """Real runs on leased data, of learners with three speeds and of two sites with relays."""
     shutil.copy(ROOT / "LICENSE", ".")
-    Path("leases.toml").write_text(_SETTINGS.format(run=_LEASES, fleet=""))
+    recipe = '\nrecipe = "fast"' if hasattr(RunSettings(), "recipe") else ""
+    Path("leases.toml").write_text(_SETTINGS.format(run=_LEASES + recipe, fleet=""))
     runs = {
         "unequal": "--learners 3 --global-steps 60 --slow-learner 1:0.6 --slow-learner 2:0.2",
         "relayed": "--learners 4 --global-steps 32 --slow-learner 3:0.5 --sites 2 --pace 0.2",
@@ -341,6 +350,7 @@ _PARTS = {
     "branch": record_branch,
     "states": record_states,
     "scripts": record_scripts,
+    "default": record_default,
 }
 _LARGE_PARTS = ("files", "shards", "index", "branch")
 

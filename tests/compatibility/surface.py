@@ -22,8 +22,8 @@ from synchronizer_server.cli import cli as diloco_synchronizer
 def parameters_of(value: object) -> list[str]:
     """Parameters of a callable, such as ``["model", "optimizer=", "*", "learner_id"]``.
 
-    A trailing ``=`` marks a default, and the names after ``*`` are keyword-only. ``self``,
-    ``*args`` and ``**kwargs`` are left out.
+    A trailing ``=`` marks a default. The names after ``*`` are keyword-only, and a positional-only
+    one is given as ``_``. ``self``, ``*args`` and ``**kwargs`` are left out.
     """
     found = []
     for parameter in inspect.signature(value).parameters.values():
@@ -31,7 +31,8 @@ def parameters_of(value: object) -> list[str]:
             found.append("*")
         is_variadic = parameter.kind in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}
         if parameter.name != "self" and not is_variadic:
-            found.append(parameter.name + ("" if parameter.default is parameter.empty else "="))
+            name = "_" if parameter.kind is parameter.POSITIONAL_ONLY else parameter.name
+            found.append(name + ("" if parameter.default is parameter.empty else "="))
     return found
 
 

@@ -100,9 +100,9 @@ def test_optimizer_state_passes_between_the_versions_both_ways(sources, synchron
     ("synchronizer", "settings"),
     [
         pytest.param("released", SETTINGS, marks=pytest.mark.release),
-        ("today", SETTINGS),
+        pytest.param("today", SETTINGS, marks=pytest.mark.release),
         pytest.param("today", AUTO_WITH_DECAY, marks=pytest.mark.release),
-        pytest.param("today", DEFAULT_RECIPE, marks=pytest.mark.release),
+        ("today", DEFAULT_RECIPE),
     ],
     ids=[*VERSIONS, "auto with decay", "default recipe"],
 )

@@ -12,7 +12,6 @@ from tests.compatibility import record_scripts as scripts
 from tests.compatibility.versions import recorded, releases_from, unpack
 
 RELEASES = releases_from("0.5.0")
-pytestmark = pytest.mark.parametrize("release", RELEASES)
 
 
 def assert_completes_the_epoch(release, script, record: str, folder: Path) -> None:
@@ -26,6 +25,8 @@ def assert_completes_the_epoch(release, script, record: str, folder: Path) -> No
     assert sorted(seen + rest) == list(range(scripts.NUM_SAMPLES))
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("record", ["store", "checkpoint"])
 @pytest.mark.parametrize("script", [scripts.loader, scripts.sampler])
 def test_own_loop_continues(release, script, record, tmp_path, caplog):
@@ -33,6 +34,7 @@ def test_own_loop_continues(release, script, record, tmp_path, caplog):
     assert "DATA_NOT_RESUMED" not in caplog.text
 
 
+@pytest.mark.parametrize("release", RELEASES)
 def test_account_of_work_continues(release, tmp_path):
     readings = unpack(recorded(release) / "scripts/sampler.tar.xz", tmp_path)
     with scripts.serving(tmp_path / "store") as fleet:

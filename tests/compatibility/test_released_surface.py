@@ -29,12 +29,13 @@ each_release = pytest.mark.parametrize("release", RELEASES)
 
 def check_call(value: object, recorded: str) -> None:
     """Checks that the calls which the recorded parameters allowed still mean the same."""
-    before = recorded.split()
+    before = [name for name in recorded.split() if name.rstrip("=") != "_"]
     now = [name.rstrip("=") for name in surface.parameters_of(value)]
     positional = [name.rstrip("=") for name in recorded.partition("*")[0].split()]
     assert now[: len(positional)] == positional, "positional arguments have moved"
     signature = inspect.signature(value)
-    bind = functools.partial(signature.bind, *[None] * ("self" in signature.parameters))
+    num_unnamed = ("self" in signature.parameters) + recorded.split().count("_")
+    bind = functools.partial(signature.bind, *[None] * num_unnamed)
     bind(**{name.rstrip("="): None for name in before if name != "*"})
     bind(**{name: None for name in before if name != "*" and not name.endswith("=")})
 

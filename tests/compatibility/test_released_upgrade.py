@@ -18,15 +18,17 @@ from diloco_fleet.local.standby import find_redis_server, write_key
 from diloco_fleet.report.lineage import final_rounds, leaderships, lost_rounds
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import RunFiles
-from tests.compatibility.test_released_fleet import GLOBAL_STEPS, SETTINGS, prepare
-from tests.compatibility.versions import TODAY
+from synchronizer_server.store.stored_settings import stored_settings
+from synchronizer_server.tape.reader import Tape
+from tests.compatibility.test_released_fleet import DEFAULT_RECIPE, GLOBAL_STEPS, SETTINGS, prepare
+from tests.compatibility.versions import FIRST_WITH_RECIPES, TODAY, releases_from
 from tests.support.fleet.view import read_lines
 
 pytestmark = pytest.mark.integration
 
 LEARNERS = {"learner-0", "learner-1"}
 NUM_ROUNDS = 8
-"""Two full syncs, within which every fragment is logged and checkpointed."""
+"""Rounds after each change. With four fragments, each of them is logged and checkpointed."""
 
 
 class MixedFleet(ProcessSet):
@@ -98,7 +100,9 @@ class MixedFleet(ProcessSet):
 
 def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_path):
     released = sources["released"]
-    settings = SETTINGS.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
+    has_recipes = released.release in releases_from(FIRST_WITH_RECIPES)
+    settings = DEFAULT_RECIPE if has_recipes else SETTINGS
+    settings = settings.replace(f"total_global_steps = {GLOBAL_STEPS}", "total_global_steps = 0")
     run = prepare(released, tmp_path, settings.replace("quorum = 2", "quorum = 1"))
     # The first fork waits for imports. A running fleet would meanwhile add rounds to the replay.
     TODAY.run("learner_client.cli", "--help", folder=tmp_path)
@@ -116,6 +120,8 @@ def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_p
             fleet.train(f"learner-{index}", released)
         first = fleet.settle()
         second = 1 - first
+        begun = stored_settings(fleet.files.store_of(first))
+        assert begun.get("recipe", "classic") == ("fast" if has_recipes else "classic")
         fleet.serve(second, TODAY)
         assert fleet.settle() == first
         fail_over(first, released)  # today's leader, with a released standby
@@ -139,6 +145,9 @@ def test_fleet_upgrades_process_by_process_without_losing_a_round(sources, tmp_p
     for index in range(2):
         newest = json.loads(max(fleet.files.store_of(index).glob("*/*/round-*.json")).read_text())
         assert newest["format"] == 2
+        kept = stored_settings(fleet.files.store_of(index))
+        assert kept["outer_optimizer"] == begun["outer_optimizer"]
         assert any(file["log"] for file in newest["files"])
+        assert not any(x.round.skips_flattening for x in Tape(fleet.files.store_of(index) / "tape"))
     # Today's code reproduces every inner step and every merge of all five terms.
     assert "bit-identical" in TODAY.run("diloco_fleet.cli", "replay", ".", folder=run)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
+import subprocess
 import sys
 import tarfile
 from collections.abc import Iterable, Iterator
@@ -22,11 +24,13 @@ RELEASES = {
     "0.3.0": "7cc3edb",
     "0.4.0": "a54f390",
     "0.5.0": "e8aff2eb",
+    "0.6.0": "9ed2441e",
 }
 """The commit of each release."""
 OLDEST, *_, NEWEST = RELEASES
 NEWEST_WITH_RUN = "0.4.0"
 """The last release with stored weights of the shipped trainer, which take megabytes."""
+FIRST_WITH_RECIPES = "0.6.0"
 PATIENCE_S = 280.0
 
 
@@ -126,10 +130,30 @@ TODAY = Source(ROOT)
 def extract_released(release: str, folder: Path) -> Source:
     """Writes a release's source from the git history into an existing folder.
 
-    Nothing is compiled, so a release that has C kernels runs with its NumPy kernels.
+    A release with recipes gets its C kernels, because its hub would not flatten without them.
+    Earlier ones run with their NumPy kernels.
 
     Raises:
         FileNotFoundError: git is missing, or this clone does not have the commit.
     """
-    extract(folder, RELEASES[release])
+    if release in releases_from(FIRST_WITH_RECIPES):
+        extract(folder, RELEASES[release], also=("setup.py", "README.md", "LICENSE"))
+        _add_kernels(folder)
+    else:
+        extract(folder, RELEASES[release])
     return Source(folder, release)
+
+
+def _add_kernels(root: Path) -> None:
+    """Compiles a tree's C kernels, or copies today's if they have the same source."""
+    kernels = "decoupled_diloco/kernels"
+
+    def sources_in(tree: Path) -> dict[str, bytes]:
+        return {x.name: x.read_bytes() for x in (tree / kernels).glob("*.[ch]")}
+
+    if sources_in(root) == sources_in(ROOT):
+        for library in (ROOT / kernels).glob("*.so"):
+            shutil.copy(library, root / kernels)
+    else:
+        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(command, cwd=root, check=True)

@@ -1,0 +1,47 @@
+"""A run of a release's default recipe keeps its arithmetic, whatever that recipe is today."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+
+import pytest
+
+from decoupled_diloco.settings import RunSettings
+from diloco_fleet.replay.run import replay
+from synchronizer_server.tape.reader import Tape
+from tests.compatibility.record_default import FLAGS, SYNC, Trainee, settings_in, train
+from tests.compatibility.versions import FIRST_WITH_RECIPES, recorded, releases_from, unpack
+
+
+@pytest.fixture(params=releases_from(FIRST_WITH_RECIPES))
+def readings(request, tmp_path) -> dict:
+    return unpack(recorded(request.param) / "default.tar.xz", tmp_path)
+
+
+def test_its_tape_of_five_flattened_syncs_replays_bit_for_bit(readings, tmp_path):
+    tape = Tape(tmp_path / "store/tape")
+    rounds = [x.round for x in tape if x.HasField("round") and not x.round.skips_flattening]
+    assert tape.settings.recipe == "fast"
+    assert Counter(x.fragment for x in rounds) == dict.fromkeys(range(SYNC), 5)
+    assert replay(tape, Trainee).hash == readings["stored"]["hash"]
+
+
+@pytest.mark.parametrize("flags", [{}, {"recipe": "fast"}], ids=["no flags", "recipe named again"])
+def test_its_store_keeps_all_settings(readings, flags, tmp_path):
+    assert settings_in(tmp_path, **flags) == RunSettings(**readings["settings"])
+
+
+def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_path):
+    (tmp_path / "store/settings.json").unlink()
+    shutil.rmtree(tmp_path / "store/tape")
+    assert settings_in(tmp_path, **FLAGS) == RunSettings(**readings["settings"]).resolved()
+
+
+@pytest.mark.asyncio
+async def test_it_continues_to_the_bits_that_its_release_reaches(readings, tmp_path):
+    continued = await train(tmp_path, settings_in(tmp_path), 1)
+    assert continued["hash"] == readings["continued"]["hash"]
+    for curve in ("losses", "evaluations"):
+        stored = readings["stored"][curve]
+        assert continued[curve][: len(stored)] == stored != []
