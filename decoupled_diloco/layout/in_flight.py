@@ -20,12 +20,13 @@ MAX_STAGED: Final = 4
 """Updates that are pinned ahead of their step. A join receives all, and must not pin them all."""
 
 
-def most_on_device(replicas: float = 1) -> float:
+def most_on_device(replicas: float = 1, *, keeps_steps: bool = False) -> float:
     """Returns the most fp32 fragments that a learner keeps on its device, beside the model.
 
-    An island's ranks divide each copy among them, but each of its ``replicas`` takes every update.
+    Each of an island's ``replicas`` takes every update. They divide each copy among them, unless
+    they keep their delayed steps, for which each needs its own.
     """
-    return MAX_OUTWARD + replicas * MAX_INWARD
+    return (replicas if keeps_steps else 1) * MAX_OUTWARD + replicas * MAX_INWARD
 
 
 def most_pinned(
@@ -43,7 +44,8 @@ def most_pinned(
     uploading = max(due, MAX_STAGED)
     being_made = 1
     inward = (MAX_STAGED + uploading) * (2 if keeps_steps else 1)
-    return due + most_pushes(overlap) + replicas * inward + being_made
+    outward = due + most_pushes(overlap) + being_made
+    return (replicas if keeps_steps else 1) * outward + replicas * inward
 
 
 def most_retained(overlap: int, span: int = 1) -> int:

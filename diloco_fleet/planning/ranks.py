@@ -138,14 +138,12 @@ class _Island(NamedTuple):
         """The share of the model that one machine holds."""
         return min(self.per_machine / self.per_replica, 1.0)
 
-    def received_bytes(self, run: RunSettings, together: int) -> float:
+    def received_bytes(self, together: int) -> float:
         """Returns what a group of consecutive ranks gets from outside, per parameter and sync."""
         owned = together / self.num_ranks
         held = min(together / self.per_replica, 1.0)
         for_push, for_update = owned * (1 - held), held * (1 - owned)
-        # To keep their delayed steps, replicas get the pushed copy in the same two moves.
-        passes = 2 if run.keeps_delayed_steps and self.replicas > 1 else 1
-        return costs.FP32_BYTES * passes * (for_push + for_update)
+        return costs.FP32_BYTES * (for_push + for_update)
 
 
 def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
@@ -166,6 +164,7 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     memory += replicated * _replica_bytes(run, span)
     memory += relayed * sum(wire) * _share_in_flight(run)
     fragment_bytes = costs.FP32_BYTES * model.params / run.num_fragments / num_ranks
+    on_device = most_on_device(island.replicas, keeps_steps=run.keeps_delayed_steps)
     pinned = most_pinned(
         run.overlap,
         longest_span(run.num_fragments),
@@ -177,11 +176,11 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
     cpu_ns += relayed * _passing_ns(run)
     if num_ranks > 1:
         # The exchange was measured without replicas, and its time follows the bytes that it moves.
-        measured = island._replace(per_replica=num_ranks).received_bytes(MEASURED_RUN, 1)
-        cpu_ns += own * EXCHANGE.cpu_ns * island.received_bytes(run, 1) / measured
+        measured = island._replace(per_replica=num_ranks).received_bytes(1)
+        cpu_ns += own * EXCHANGE.cpu_ns * island.received_bytes(1) / measured
 
-    from_ranks = model.params * island.received_bytes(run, 1)
-    from_machines = model.params * island.received_bytes(run, island.per_machine)
+    from_ranks = model.params * island.received_bytes(1)
+    from_machines = model.params * island.received_bytes(island.per_machine)
     passed_on = relayed * max(wire)
     passed_far = passed_on * (num_ranks - island.per_machine) / max(num_ranks - 1, 1)
     return RankLoad(
@@ -190,7 +189,7 @@ def size_rank(model: FleetModel, run: RunSettings, hosts: Hosts) -> RankLoad:
         memory_bytes=memory,
         checkpoint_bytes=copy,
         pinned_bytes=fragment_bytes * pinned,
-        device_bytes=fragment_bytes * most_on_device(island.replicas),
+        device_bytes=fragment_bytes * on_device,
         busy_cores=cpu_ns * 1e-9 / sync_s,
         hub_bits_per_s=8 * (own + relayed) * max(wire) / sync_s,
         island_bits_per_s=8 * (from_ranks + passed_on) / sync_s,
@@ -221,7 +220,10 @@ def _owner_bytes(run: RunSettings, span: int, *, is_island: bool) -> float:
 def _replica_bytes(run: RunSettings, span: int) -> float:
     """Returns a rank's peak memory per parameter that it holds beyond an even share."""
     updates = min(_REPLICA_UPDATES + span - 1, MAX_STAGED + 1, run.num_fragments)
-    return costs.FP32_BYTES * updates * (2 if run.keeps_delayed_steps else 1) / run.num_fragments
+    copies = 0
+    if run.keeps_delayed_steps:
+        copies = run.overlap + span + most_retained(run.overlap, span)
+    return costs.FP32_BYTES * (updates + copies) / run.num_fragments
 
 
 def _more_wire_bytes(run: RunSettings) -> float:

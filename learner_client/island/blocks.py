@@ -45,6 +45,10 @@ class Run(NamedTuple):
     placement: Holders
 
 
+BlockKey = tuple[int, str, int]
+"""Identifies one of a rank's blocks in a fragment, by its owner, its name and its offset."""
+
+
 class Block(NamedTuple):
     """Elements that are a box both of a holder's local tensor and of an owner's range.
 
@@ -66,6 +70,10 @@ class Block(NamedTuple):
     def num_elements(self) -> int:
         """Its number of elements."""
         return prod(self.shape)
+
+    def key(self, owner: int) -> BlockKey:
+        """Returns its key, given its owner."""
+        return owner, self.name, self.offset
 
     def within(self, vector: Tensor) -> Tensor:
         """Returns the block as a view of its owner's range."""
@@ -269,6 +277,11 @@ def dense_strides(shape: tuple[int, ...]) -> tuple[int, ...]:
 def all_of(blocks: Blocks) -> list[Block]:
     """Returns the blocks of all ranks, in order."""
     return [block for each in blocks.values() for block in each]
+
+
+def keys_of(blocks: Blocks) -> list[BlockKey]:
+    """Returns the keys of blocks that are listed by their owners, in the order of `all_of`."""
+    return [block.key(owner) for owner, each in blocks.items() for block in each]
 
 
 def _receiver(owner: int, group: Sequence[int]) -> int:

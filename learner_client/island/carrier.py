@@ -159,7 +159,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         published = self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
         number = self._held.number
-        self._calls.run("publish", fragment.index, number(copy), number(published))
+        self._calls.run("publish", number(copy), number(published))
         return published
 
     def write(

@@ -2,11 +2,14 @@
 
 The training thread only copies a rank's own blocks, out of the model or into it. The blocks travel
 to their owners when a fragment is pulled, and back before an update is offered, both in jobs.
+
+To keep the steps since a push, each replica subtracts its own copy of the pushed step. An update
+therefore removes whatever difference the replicas had at that step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -15,17 +18,27 @@ from torch import Tensor
 from decoupled_diloco.layout import Piece, Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from learner_client.island import transfers
-from learner_client.island.blocks import Blocks, Routing, Run, Vector, all_of
+from learner_client.island.blocks import (
+    Block,
+    BlockKey,
+    Blocks,
+    Routing,
+    Run,
+    Vector,
+    all_of,
+    keys_of,
+)
 from learner_client.island.calls import Call, Calls
 from learner_client.island.parts import Part, parts_of, relieve_root
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.copying import carried_over, copy_all
+from learner_client.model.copying import carried_over, copy_all, pack
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.placed import PlacedModel
 from learner_client.model.regions import Regions
 from learner_client.model.transfers import Staged
+from learner_client.model.views import is_source
 
 _DTYPES: Final = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _EXACT: Final = ("float32", "float64")
@@ -41,23 +54,36 @@ class _Plan(NamedTuple):
     """Whether the model holds the fragment's published copy without rounding."""
     reads: Regions
     writes: Regions
-    is_held_once: bool
-    """Whether no element has a replica, so that every rank writes just the blocks that it reads."""
+    replicas: Blocks
+    """The blocks that this rank trains, but that another rank sends to their owner."""
+    replica_regions: Regions
+    has_receivers: bool
+    """Whether any rank holds a block that is no source, and so may be rounded or out of date."""
 
 
-class _Arriving(NamedTuple):
-    """A flat vector of all blocks that a rank reads, and the result of `Transfers.read` for it."""
+class _Copy(NamedTuple):
+    """A rank's share of a fragment's copy.
 
+    Attributes:
+        routing: its ``reads`` are the blocks in ``flat``.
+        flat: their values.
+        replicas: a flat vector of the plan's ``replicas``; empty unless the copy may be kept.
+        vector: this rank's range, with the blocks that ``routing`` leaves out, if there are any.
+        wait: the result of `Transfers.read`.
+    """
+
+    routing: Routing
     flat: Tensor
-    wait: Callable[[], None] | None
+    replicas: Tensor
+    vector: Tensor | None = None
+    wait: Callable[[], None] | None = None
 
 
 class _OnHost(NamedTuple):
-    """Like `Staged`, for a model on the host: the blocks that have travelled, and the own range."""
+    """Like `Staged`, for a model on the host. It has the values of each block that is written."""
 
-    flat: Tensor
-    vector: Tensor
-    pushed: _OnHost | None = None
+    published: Mapping[BlockKey, Tensor]
+    pushed: Mapping[BlockKey, Tensor] | None = None
 
 
 class FragmentExchange:
@@ -86,7 +112,7 @@ class FragmentExchange:
         calls.jobs |= {
             "plan": self._plan,
             "spread": self.spread,
-            "spread pushed": self._spread_pushed,
+            "add pushed": self._add_pushed,
             "refresh": self._refresh,
         }
 
@@ -101,24 +127,35 @@ class FragmentExchange:
     # -- on the training thread ------------------------------------------------------------
 
     @torch.no_grad()
-    def copy(self, fragment: int, number: int, released: Sequence[int]) -> None:
+    def copy(self, fragment: int, number: int, released: Sequence[int], may_be_kept: bool) -> None:
         """Copies this rank's blocks to the host. On a GPU, it does not wait for the transfer."""
-        routing, travelling, _, regions, *_ = self._plans[fragment]
-        weights = self._own.weights
+        plan = self._plans[fragment]
         with self._calls.in_order():
             self._calls.held.drop(released)
-            if self._own.transfers.has_devices:
-                flat = host_vector(transfers.size_of(routing.reads))
-                wait = self._own.transfers.read(self._own.weights_in(regions), flat)
-                self._shares[number] = _Arriving(flat, wait)
-                return
-            flat = host_vector(transfers.size_of(travelling.reads))
-            vector = None
-            pairs = transfers.in_flat(travelling.reads, weights, flat)
-            if own := routing.reads.get(self._rank):
-                pairs += transfers.in_range(own, weights, vector := host_vector(routing.size))
-            copy_all(pairs)
-            self._shares[number] = flat, vector
+            read = self._read_devices if self._own.transfers.has_devices else self._read_host
+            self._shares[number] = read(plan, plan.replicas if may_be_kept else {})
+
+    def _read_devices(self, plan: _Plan, replicas: Blocks) -> _Copy:
+        weights = self._own.weights_in(plan.reads)
+        if replicas:
+            weights += self._own.weights_in(plan.replica_regions)
+        num_sent = transfers.size_of(plan.routing.reads)
+        both = host_vector(num_sent + transfers.size_of(replicas))
+        wait = self._own.transfers.read(weights, both)
+        return _Copy(plan.routing, both[:num_sent], both[num_sent:], wait=wait)
+
+    def _read_host(self, plan: _Plan, replicas: Blocks) -> _Copy:
+        weights = self._own.weights
+        flat = host_vector(transfers.size_of(plan.travelling.reads))
+        unsent = host_vector(transfers.size_of(replicas))
+        pairs = transfers.in_flat(plan.travelling.reads, weights, flat)
+        pairs += transfers.in_flat(replicas, weights, unsent)
+        vector = None
+        if own := plan.routing.reads.get(self._rank):
+            vector = host_vector(plan.routing.size)
+            pairs += transfers.in_range(own, weights, vector)
+        copy_all(pairs)
+        return _Copy(plan.travelling, flat, unsent, vector)
 
     @torch.no_grad()
     def write(self, fragment: int, number: int, keeps_steps: bool) -> None:
@@ -136,74 +173,69 @@ class FragmentExchange:
                     self._own.transfers.write(blocks, staged)
                 return
             self._own.transfers.follow(regions.parameters)
-            with self._own.overwriting(fragment, regions):
-                self._write_on_host(fragment, staged)
+            with self._own.overwriting(fragment, regions) as blocks:
+                self._write_on_host(fragment, staged, blocks)
 
-    def _write_on_host(self, fragment: int, staged: _OnHost) -> None:
-        pairs = self._with_weights(fragment, staged)
-        if staged.pushed is not None:
-            pushed = self._with_weights(fragment, staged.pushed)
-            pairs = [
-                (carried_over(_on_host(held), before, published), held)
-                for (published, held), (before, _) in zip(pairs, pushed, strict=True)
-            ]
-        copy_all((held, values) for values, held in pairs)
-
-    def _with_weights(self, fragment: int, staged: _OnHost) -> list[tuple[Tensor, Tensor]]:
-        """Returns each block that this rank writes, with its place in the model."""
-        routing, travelling, *_ = self._plans[fragment]
-        weights = self._own.weights
-        pairs = transfers.in_flat(travelling.writes, weights, staged.flat)
-        return pairs + transfers.in_range(
-            routing.writes.get(self._rank, ()), weights, staged.vector
-        )
+    def _write_on_host(self, fragment: int, staged: _OnHost, blocks: Sequence[Tensor]) -> None:
+        pairs = []
+        for key, held in zip(keys_of(self._plans[fragment].routing.writes), blocks, strict=True):
+            values = staged.published[key]
+            if staged.pushed is not None:
+                values = carried_over(_on_host(held), staged.pushed[key], values)
+            pairs.append((held, values))
+        copy_all(pairs)
 
     # -- in jobs ---------------------------------------------------------------------------
 
-    def gather(self, call: Call, fragment: int, number: int) -> Tensor:
+    def gather(self, call: Call, number: int) -> Tensor:
         """Returns this rank's range of a copy, fp32 on the CPU."""
-        routing, travelling, *_ = self._plans[fragment]
-        copy = self._shares[number]
-        if not isinstance(copy, _Arriving):
-            return transfers.gather(call, self._rank, travelling, *copy)
+        copy: _Copy = self._shares[number]
         if copy.wait is not None:
             copy.wait()
-        return transfers.gather(call, self._rank, routing, copy.flat)
+        return transfers.gather(call, self._rank, copy.routing, copy.flat, copy.vector)
 
     def spread(self, call: Call, fragment: int, published: int, number: int) -> None:
         """Brings each rank the blocks of a published copy that it is going to `write`."""
-        vector, is_on_host = self._shares[published], not self._own.transfers.has_devices
-        self._shares[number] = self._spread(call, fragment, vector, is_on_host=is_on_host)
-
-    def _spread_pushed(self, call: Call, fragment: int, copy: int, number: int) -> None:
-        """Adds a pushed copy to a result of `spread`. Of several replicas, only one has made it."""
-        staged = self._shares[number]
-        is_on_host = isinstance(staged, _OnHost)
-        if self._plans[fragment].is_held_once:
-            pushed = self._own_copy(fragment, copy, is_on_host=is_on_host)
+        plan = self._plans[fragment]
+        vector = self._shares[published]
+        if self._own.transfers.has_devices:
+            flat = transfers.spread(call, self._rank, plan.routing, vector)
+            self._shares[number] = self._own.transfers.pin(flat)
         else:
-            vector = self.gather(call, fragment, copy)
-            pushed = self._spread(call, fragment, vector, is_on_host=is_on_host)
-        self._shares[number] = staged._replace(pushed=pushed)
+            self._shares[number] = _OnHost(self._spread_blocks(call, plan, vector))
 
-    def _own_copy(self, fragment: int, number: int, *, is_on_host: bool) -> Staged | _OnHost:
-        """Returns this rank's blocks of a pushed copy, which has arrived, as `_spread` would."""
-        copy = self._shares[number]
-        if isinstance(copy, _Arriving):
-            return self._own.transfers.pin(copy.flat)
-        if is_on_host:
-            return _OnHost(*copy)
-        # The model has moved to a device since the copy was made.
-        flat = transfers.with_own_blocks(self._rank, self._plans[fragment].routing, *copy)
-        return self._own.transfers.pin(flat)
+    def _spread_blocks(self, call: Call, plan: _Plan, vector: Tensor) -> dict[BlockKey, Tensor]:
+        """Sends this rank's range to its holders, and returns the blocks that it writes."""
+        flat = transfers.spread(call, self._rank, plan.travelling, vector)
+        own = transfers.views_of_range(plan.routing.writes, self._rank, vector)
+        return transfers.views_of_flat(plan.travelling.writes, flat) | own
 
-    def _spread(
-        self, call: Call, fragment: int, vector: Tensor, *, is_on_host: bool
-    ) -> Staged | _OnHost:
-        routing, travelling, *_ = self._plans[fragment]
-        if is_on_host:
-            return _OnHost(transfers.spread(call, self._rank, travelling, vector), vector)
-        return self._own.transfers.pin(transfers.spread(call, self._rank, routing, vector))
+    def _add_pushed(self, call: Call, fragment: int, pushed: int, number: int) -> None:
+        """Adds a pushed copy, which has arrived on the host, to a result of `spread`."""
+        plan = self._plans[fragment]
+        staged = self._shares[number]
+        if isinstance(staged, _OnHost):
+            self._shares[number] = staged._replace(pushed=self._pushed_blocks(call, plan, pushed))
+            return
+        copy: _Copy = self._shares[pushed]
+        flat = copy.flat
+        if plan.has_receivers or copy.routing.reads != plan.routing.writes:
+            blocks = self._pushed_blocks(call, plan, pushed)
+            flat = host_vector(len(staged.vector))
+            pack([blocks[key] for key in keys_of(plan.routing.writes)], flat)
+        self._shares[number] = staged._replace(pushed=self._own.transfers.pin(flat))
+
+    def _pushed_blocks(self, call: Call, plan: _Plan, number: int) -> dict[BlockKey, Tensor]:
+        """Returns the pushed step's blocks. Those that this rank trains are its own copies."""
+        copy: _Copy = self._shares[number]
+        blocks = {}
+        if plan.has_receivers:
+            blocks = self._spread_blocks(call, plan, self.gather(call, number))
+        blocks |= transfers.views_of_flat(copy.routing.reads, copy.flat)
+        blocks |= transfers.views_of_flat(plan.replicas, copy.replicas)
+        if copy.vector is not None:
+            blocks |= transfers.views_of_range(plan.routing.reads, self._rank, copy.vector)
+        return blocks
 
     def rounded(self, call: Call, fragment: int, vector: Tensor) -> Tensor:
         """Returns this rank's range of a published copy as in ``Parameters.local_view_of``."""
@@ -257,11 +289,26 @@ class FragmentExchange:
         ranges = cut_fragment(fragment, vector.starts[-1], self._calls.world_size)
         self._ranges[fragment] = ranges = relieve_root(fragment, vector.with_nearest_owners(ranges))
         routing = vector.routing(self._rank, {x.shard: (x.start, x.stop) for x in ranges})
-        is_exact = all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces)
-        regions = self._regions_of(routing.reads), self._regions_of(routing.writes)
-        is_held_once = all(x.placement.sharding.is_held_once for x in runs)
-        travelling = routing.without(self._rank)
-        self._plans[fragment] = _Plan(routing, travelling, is_exact, *regions, is_held_once)
+        replicas = self._replicas_in(routing)
+        self._plans[fragment] = _Plan(
+            routing=routing,
+            travelling=routing.without(self._rank),
+            is_exact=all(self._model.specs[x.tensor].dtype in _EXACT for x in pieces),
+            reads=self._regions_of(routing.reads),
+            writes=self._regions_of(routing.writes),
+            replicas=replicas,
+            replica_regions=self._regions_of(replicas),
+            has_receivers=any(x.placement.sharding.has_receivers for x in runs),
+        )
+
+    def _replicas_in(self, routing: Routing) -> Blocks:
+        sent = set(keys_of(routing.reads))
+        replicas: dict[int, list[Block]] = {}
+        for owner, blocks in routing.writes.items():
+            for block in blocks:
+                if block.key(owner) not in sent and is_source(self.named[block.name]):
+                    replicas.setdefault(owner, []).append(block)
+        return replicas
 
     def _regions_of(self, blocks: Blocks) -> Regions:
         return Regions([(x.name, x.region) for x in all_of(blocks)], self.named)

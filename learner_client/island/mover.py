@@ -55,7 +55,9 @@ class FragmentMover:
 
     def copy(self, fragment: Fragment, copy: Capture | Handle) -> None:
         """Has all ranks copy a fragment from the model, as the value of a handle."""
-        arguments = self.plan(fragment), self._held.number(copy), self._held.take_released()
+        index = self.plan(fragment)
+        may_be_kept = isinstance(copy, Capture) and copy.may_be_kept
+        arguments = index, self._held.number(copy), self._held.take_released(), may_be_kept
         with self._ranks.order("copy", *arguments):
             self._exchange.copy(*arguments)
 
@@ -72,10 +74,10 @@ class FragmentMover:
             self._staged[fragment.index] = _Spread(published, blocks)
 
     def stage_pushed(self, fragment: Fragment, published: PublishedHandle, pushed: Capture) -> None:
-        """Spreads a pushed copy beside a published one, if `staging` had room for that."""
+        """Puts a pushed copy beside a published one, if `staging` had room for that."""
         staged = self._staged.get(fragment.index)
         if staged is not None and staged.published is published:
-            self._spread_pushed(fragment.index, pushed, staged.blocks)
+            self._add_pushed(fragment.index, pushed, staged.blocks)
             self._staged[fragment.index] = staged._replace(pushed=pushed)
 
     def write(
@@ -88,11 +90,11 @@ class FragmentMover:
             staged = _Spread(published, self._held.add(Handle()))
             self._calls.run("spread", index, number(published), number(staged.blocks))
         if pushed is not None and staged.pushed is not pushed:
-            self._spread_pushed(index, pushed, staged.blocks)
+            self._add_pushed(index, pushed, staged.blocks)
         arguments = index, number(staged.blocks), pushed is not None
         with self._ranks.order("write", *arguments):
             self._exchange.write(*arguments)
 
-    def _spread_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:
+    def _add_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:
         number = self._held.number
-        self._calls.run("spread pushed", fragment, number(pushed), number(blocks))
+        self._calls.run("add pushed", fragment, number(pushed), number(blocks))

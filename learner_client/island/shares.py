@@ -46,8 +46,8 @@ class Shares:
             "apply relayed": self._apply_relayed,
         }
 
-    def _publish(self, call: Call, fragment: int, copy: int, number: int) -> None:
-        self._shares[number] = self._exchange.gather(call, fragment, copy)
+    def _publish(self, call: Call, copy: int, number: int) -> None:
+        self._shares[number] = self._exchange.gather(call, copy)
 
     def _digest(self, _: Call, published: int) -> Message:
         return Message(b"".join(slab_digests(bytes_of(self._shares[published]))).hex())
@@ -70,7 +70,7 @@ class Shares:
         source: Values | OuterGradient = Values(base, wanted)
         at, frozen = own[0].span.start if own else 0, []
         if "copy" in use:
-            local = self._exchange.gather(call, fragment, use["copy"])
+            local = self._exchange.gather(call, use["copy"])
             rounded = self._exchange.rounded(call, fragment, base)
             feedback = self._shares[use["feedback"]] if "feedback" in use else None
             source = gradient = OuterGradient(rounded, local, feedback, wanted)

@@ -11,7 +11,16 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from learner_client.island.blocks import Block, Blocks, Parcel, Routing, all_of, dense_strides
+from learner_client.island.blocks import (
+    Block,
+    BlockKey,
+    Blocks,
+    Parcel,
+    Routing,
+    all_of,
+    dense_strides,
+    keys_of,
+)
 from learner_client.island.calls import Call
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import copy_all
@@ -34,6 +43,16 @@ def in_flat(blocks: Blocks, local: Local, flat: Tensor) -> list[tuple[Tensor, Te
 def in_range(blocks: Sequence[Block], local: Local, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
     """Like `in_flat`, for the blocks' places in a range."""
     return [(x.within(vector), local(x.name)[x.region]) for x in blocks]
+
+
+def views_of_flat(blocks: Blocks, flat: Tensor) -> dict[BlockKey, Tensor]:
+    """Returns each block as a view of a flat vector."""
+    return dict(zip(keys_of(blocks), _cut(flat, all_of(blocks)), strict=True))
+
+
+def views_of_range(blocks: Blocks, owner: int, vector: Tensor) -> dict[BlockKey, Tensor]:
+    """Returns each block of one owner as a view of its range."""
+    return {x.key(owner): x.within(vector) for x in blocks.get(owner, ())}
 
 
 def pack(blocks: Blocks, local: Local, flat: Tensor) -> Tensor:
@@ -92,18 +111,6 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
             from_group.append((parcel.receiver, part))
     call.exchange(sends, from_owners)
     call.exchange(to_group, from_group)
-    return flat
-
-
-def with_own_blocks(rank: int, routing: Routing, travelling: Tensor, vector: Tensor) -> Tensor:
-    """Returns the flat vector of ``routing.writes``, from that of the other owners and a range."""
-    flat = host_vector(size_of(routing.writes), travelling.dtype)
-    others = _by_rank(travelling, routing.without(rank).writes)
-    for owner, part in _by_rank(flat, routing.writes).items():
-        if owner == rank:
-            _pack_range(routing.writes[rank], vector, part)
-        else:
-            part.copy_(others[owner])
     return flat
 
 

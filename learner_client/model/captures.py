@@ -20,6 +20,7 @@ class Capture:
 
     Attributes:
         stamp: identifies when the copy was made.
+        may_be_kept: whether an update may subtract it. Every replica then needs its own.
         num_readers: pushes that are reading it, and one more while it waits for its update. Its
             memory is reused only when this is 0.
         is_current: False once a newer copy has replaced it.
@@ -27,6 +28,7 @@ class Capture:
     """
 
     stamp: Stamp
+    may_be_kept: bool = True
     num_readers: int = 0
     is_current: bool = True
     vetoes: Sequence[Veto] = ()

@@ -64,11 +64,6 @@ class Sharding:
         return not all(x.is_source for x in self.shards)
 
     @functools.cached_property
-    def is_held_once(self) -> bool:
-        """Whether every element has only one holder."""
-        return not self.has_receivers and all(len(x) == 1 for x in self.by_box.values())
-
-    @functools.cached_property
     def sources(self) -> dict[Box, list[Shard]]:
         """Like `by_box`, with only the sources."""
         if not self.has_receivers:

@@ -518,7 +518,8 @@ class Exchange:
         stamp = self.core.stamp(fragment)
         size = self.layout.fragments[fragment].num_elements
         if self.is_divided:
-            return Capture(stamp=stamp)
+            keeps_steps = self.grant is not None and self.grant.settings.keeps_delayed_steps
+            return Capture(stamp=stamp, may_be_kept=keeps_steps)
         buffer = self._buffers.take(size)
         return HostCapture(stamp=stamp, buffer=buffer, vector=buffer.narrow(0, 0, size))
 
@@ -537,7 +538,11 @@ class Exchange:
         has_room = len(self._pushed) < most_retained(
             self.grant.settings.overlap, self.core.due.span
         )
-        if has_room and capture.stamp.local_step > self._overwritten_at_step:
+        if (
+            has_room
+            and capture.may_be_kept
+            and capture.stamp.local_step > self._overwritten_at_step
+        ):
             capture.num_readers += 1
             self._pushed.add(pull.fragment, capture, term=pull.term, global_step=pull.global_step)
 

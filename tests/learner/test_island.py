@@ -139,6 +139,29 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
             assert torch.equal(push.vector, base - kept)
 
 
+@pytest.mark.parametrize("kind", ["ddp", "hsdp"])
+@pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
+def test_one_sync_makes_replicas_equal_again_and_keeps_their_steps(job, kind, enter):
+    settings = {"strategy": "sub-tensor", "num_fragments": 5, "overlap": 4, "codec_down": "fp32"}
+    with joined(job, kind, enter, recipe="fast", **settings) as server:
+        service = server.service
+        job.run(cases.count_gathers)
+        # All weights then lie between 8 and 16, where the next shift is exact.
+        job.run(cases.shift, 12.0, 0.125)
+        job.run(cases.end_step)
+        before = job.run(cases.num_updates)[0]
+        for p in range(5):
+            server.do(lambda p=p: service.pull("island", 5 + p, p))
+        wait_for(lambda: job.run(cases.num_accepted)[0] == 5, "the answers")
+        job.run(cases.shift, 0.25)
+        for p in range(5):
+            server.do(lambda p=p: service.publish(p, 5 + p, -service.published[p][1]))
+        wait_for(lambda: job.run(cases.num_updates)[0] == before + 5, "the updates")
+        job.run(cases.end_step)
+        assert [set(x) for x in job.run(cases.local_values)] == [{0.25}] * 4
+        assert [x for x, _ in job.run(cases.shard_traffic)] == [5] * 4, "only for the pushes"
+
+
 @pytest.mark.release
 def test_an_island_that_is_three_times_slower_gets_its_work_into_the_model_once(job, tmp_path):
     """Its four ranks outweigh the other site, so a step that was merged twice would exceed 1."""

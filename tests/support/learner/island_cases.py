@@ -171,6 +171,16 @@ def spoil() -> None:
     train(now.model, now.optimizer)
 
 
+@torch.no_grad()
+def shift(by: float, per_rank: float = 0.0) -> None:
+    for parameter in now.model.parameters():
+        local_tensor(parameter).add_(by + per_rank * dist.get_rank())
+
+
+def local_values() -> list:
+    return torch.cat([local_tensor(x).flatten() for x in now.model.parameters()]).tolist()
+
+
 def load_other_weights() -> None:
     now.model.load_state_dict({k: x + 5 for k, x in now.model.state_dict().items()})
 
