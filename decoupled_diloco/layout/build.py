@@ -94,7 +94,8 @@ def build_layout(
         tensors: in any order, tied tensors once.
         strategy: see ``Strategy``.
         num_fragments: P as set.
-        overlap: tau, the rounds in flight, each of another fragment; P must exceed it.
+        overlap: tau, the rounds in flight, each of another fragment. P must exceed it, unless even
+            ``sub-tensor`` gives no more; the leader then keeps fewer rounds in flight.
 
     Raises:
         UsageError: ``LAYOUT_IMPOSSIBLE``: no tensors or too many, a name twice, or P not above
@@ -169,7 +170,7 @@ def layout_in(
             with contextlib.suppress(UsageError):
                 if (layout := build(strategy)).fingerprint == fingerprint:
                     return layout
-    return build(choose_strategy(tensors, settings.num_fragments))
+    return build(choose_strategy(tensors, settings.num_fragments, settings.overlap))
 
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:
@@ -220,13 +221,15 @@ def _check_overlap(found: int, strategy: Strategy, num_fragments: int, overlap: 
     need = f"overlap = {overlap} needs at least {overlap + 1} fragments"
     if num_fragments <= overlap:
         raise impossible(f"{need}, but num_fragments = {num_fragments}; raise it or lower overlap")
+    if strategy is Strategy.SUB_TENSOR:
+        return
     finer = [Strategy.TENSOR, Strategy.BALANCED, Strategy.SUB_TENSOR]
     if strategy in finer:
         finer = finer[finer.index(strategy) + 1 :]
-    other = f", or try strategy {' or '.join(repr(str(s)) for s in finer)}" if finer else ""
+    lower = f"set overlap to at most {found - 1}, or " if found > 1 else ""
     raise impossible(
         f"{need}, but this model with strategy {str(strategy)!r} gives only {found}; "
-        f"set overlap to at most {found - 1}{other}"
+        f"{lower}try strategy {' or '.join(repr(str(s)) for s in finer)}"
     )
 
 

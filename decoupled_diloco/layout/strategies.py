@@ -15,17 +15,18 @@ _MIN_CUT_ELEMENTS: Final = 1 << 20
 """Up to this size, the fixed costs of a round outweigh what cutting a tensor would save."""
 
 
-def choose_strategy(tensors: Sequence[TensorSpec], num_fragments: int) -> Strategy:
-    """Returns ``sub-tensor`` if whole tensors would make one fragment too large, else ``balanced``.
+def choose_strategy(tensors: Sequence[TensorSpec], num_fragments: int, overlap: int) -> Strategy:
+    """Returns ``sub-tensor`` if whole tensors would give too large or too few fragments.
 
-    The embeddings count together, because ``balanced`` puts them all into one fragment.
+    Otherwise it returns ``balanced``, which puts all embeddings into one fragment.
     """
     embedding = sum(x.num_elements for x in tensors if x.role is Role.EMBEDDING)
     body = [x.num_elements for x in tensors if x.role is not Role.EMBEDDING]
     largest = max([embedding, *body])
     is_above_mean = largest * num_fragments > embedding + sum(body)
-    is_cut = is_above_mean and largest > _MIN_CUT_ELEMENTS
-    return Strategy.SUB_TENSOR if is_cut else Strategy.BALANCED
+    is_too_large = is_above_mean and largest > _MIN_CUT_ELEMENTS
+    are_too_few = bool(embedding) + len(body) <= overlap
+    return Strategy.SUB_TENSOR if is_too_large or are_too_few else Strategy.BALANCED
 
 
 def _number(component: str) -> int | None:

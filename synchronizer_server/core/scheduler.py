@@ -119,7 +119,7 @@ class Scheduler:
             return "draining"
         if state.last_step is not None and state.last_opened >= state.last_step:
             return "complete"
-        if len(state.rounds) >= state.settings.overlap:
+        if len(state.rounds) >= state.max_in_flight:
             return "in_flight"
         for round_ in state.rounds:
             if round_.collecting:

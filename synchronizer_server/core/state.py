@@ -216,6 +216,11 @@ class CoreState:
                 return round_
         return None
 
+    @property
+    def max_in_flight(self) -> int:
+        """The most rounds in flight: tau, unless the model has too few fragments for that."""
+        return min(self.settings.overlap, max(self.num_fragments - 1, 1))
+
     def fragment_of(self, global_step: int) -> int:
         """The fragment of a global step: t mod P."""
         return global_step % self.num_fragments

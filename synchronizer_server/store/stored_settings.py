@@ -236,7 +236,7 @@ def _layout_settings(description: RunDescription | None, num_found: int) -> dict
             values = {
                 "strategy": kept["strategy"],
                 "num_fragments": num_fragments,
-                "overlap": min(usual.overlap, num_found - 1),
+                "overlap": min(usual.overlap, max(num_found - 1, 1)),
             }
             layout_from(description, RunSettings(**values))
             return values

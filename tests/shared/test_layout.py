@@ -108,7 +108,7 @@ def test_a_tied_tensor_counts_once_and_is_found_by_its_own_name_only():
         ([spec("a", 2, aliases=("a",))], Strategy.BALANCED, 2, 0, ["'a'", "twice"]),
         (transformer(), Strategy.BALANCED, 2, 2, ["overlap = 2", "num_fragments = 2", "raise"]),
         (transformer(1), Strategy.LAYER, 24, 2, ["only 2", "at most 1", "'balanced'"]),
-        ([spec("a", 2)], Strategy.SUB_TENSOR, 24, 2, ["only 2", "overlap to at most 1"]),
+        ([spec("a", 2)], Strategy.BALANCED, 24, 2, ["only 1; try strategy 'sub-tensor'"]),
         (transformer(), Strategy.SUB_TENSOR, 1, 0, ["num_fragments = 1", "at least 2"]),
         (transformer(), Strategy.BALANCED, 0, 0, ["num_fragments = 0"]),
         ([spec("a", 2)], Strategy.BALANCED, -3, 0, ["num_fragments = -3"]),
@@ -146,10 +146,12 @@ def test_a_tensor_that_cannot_be_right_is_refused_by_name(change, words):
 
 
 @given(models(), any_strategy, st.integers(1, 9), st.data())
-def test_the_layout_always_has_more_fragments_than_overlap(tensors, strategy, num_fragments, data):
+def test_a_layout_has_more_fragments_than_overlap_unless_no_cut_gives_more(
+    tensors, strategy, num_fragments, data
+):
     layout = build(tensors, strategy, num_fragments)
     overlap = data.draw(st.integers(0, 9))
-    if overlap < layout.num_fragments:
+    if overlap < (num_fragments if strategy is Strategy.SUB_TENSOR else layout.num_fragments):
         same = build_layout(
             tensors, strategy=strategy, num_fragments=num_fragments, overlap=overlap
         )

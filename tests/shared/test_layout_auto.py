@@ -1,4 +1,4 @@
-"""``strategy = auto`` cuts tensors only where they make a fragment too large."""
+"""``strategy = auto`` cuts tensors only where whole ones give too large or too few fragments."""
 
 from __future__ import annotations
 
@@ -53,6 +53,24 @@ def test_distilgpt2_gets_fragments_of_nearly_equal_size():
 )
 def test_auto_gives_the_layout_of_the_strategy_that_it_chooses(tensors, expected):
     assert layout_in(RunSettings(), tensors) == layout_in(RunSettings(strategy=expected), tensors)
+
+
+@pytest.mark.parametrize(
+    ("tensors", "overlap", "strategy", "num_fragments"),
+    [
+        (matrices(5, 3000, 16, role=Role.EMBEDDING), 2, "sub-tensor", 12),
+        (matrices(1, 16, 4), 1, "sub-tensor", 12),
+        (matrices(2, 16, 4), 2, "sub-tensor", 12),
+        (matrices(1, 1, 4), 2, "sub-tensor", 1),
+        (matrices(2, 16, 4), 1, "balanced", 2),
+        (matrices(2, 16, 4) + matrices(1, 16, 4, role=Role.EMBEDDING), 2, "balanced", 3),
+    ],
+)
+def test_auto_cuts_a_small_model_only_if_the_overlap_needs_more_fragments(
+    tensors, overlap, strategy, num_fragments
+):
+    layout = layout_in(RunSettings.from_recipe(overlap=overlap), tensors)
+    assert (layout.strategy, layout.num_fragments) == (strategy, num_fragments)
 
 
 @pytest.mark.parametrize("strategy", Strategy)

@@ -128,7 +128,7 @@ MUTANTS = (
            "            round_.move(RoundInput.TOO_FEW_ACCEPTED)\n"
            "            round_.accepted.clear()\n"),
     Mutant("more_rounds_in_flight_than_overlap", "scheduler",
-           "len(state.rounds) >= state.settings.overlap", "len(state.rounds) > 9"),
+           "len(state.rounds) >= state.max_in_flight", "len(state.rounds) > 9"),
     Mutant("rounds_are_not_paced", "scheduler",
            "state.opens_at = state.pace.next_opening(state.opens_at, now)",
            "state.opens_at = now"),

@@ -275,6 +275,16 @@ def test_overlap_bounds_the_rounds_in_flight(overlap):
     assert len(s.core.state.rounds) == overlap
 
 
+@pytest.mark.parametrize("num_fragments", [1, 2])
+def test_a_model_with_too_few_fragments_has_one_round_in_flight(num_fragments):
+    s = Script(settings(overlap=2)).warm("a", "b", "c")
+    s.core.state.num_fragments = num_fragments
+    for _ in range(5):
+        s.report("a", "b", "c")
+        s.advance(0.11)
+    assert len(s.core.state.rounds) == 1
+
+
 # -- falling back -----------------------------------------------------------------------------
 
 
