@@ -16,7 +16,7 @@ from decoupled_diloco.security.credentials import Security
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from learner_client.automatic import guesses_among
-from learner_client.automatic.bases import attach_all
+from learner_client.automatic.bases import UpdateGuess, attach_all
 from learner_client.checkpoint.registry import Registry
 from learner_client.checkpoint.snapshots import SnapshotDirectory
 from learner_client.checkpoint.stateful import Stateful
@@ -32,6 +32,7 @@ from learner_client.model.inner_state import InnerState
 from learner_client.model.parameters import ModuleParameters, Parameters
 from learner_client.model.parts import own_names
 from learner_client.model.weight_copies import WeightCopiesAdapter
+from learner_client.model.wrapped_parameters import checked_parameters, module_parameters_in
 from learner_client.model.wrappers import unwrapped
 from learner_client.monitoring.journal import LearnerJournal
 from learner_client.monitoring.status import LearnerStatus
@@ -191,8 +192,9 @@ class Learner(Participant):
         snapshots: SnapshotDirectory | str | Path | Url | None = None,
         training_state: Callable[[SavedLearner], TrainingState] | None = None,
     ) -> None:
-        if isinstance(model, ModuleParameters) and model.check_updates is not None:
-            check_updates = model.check_updates
+        checked = checked_parameters(model, is_asked=bool(check_updates))
+        if checked is not None and checked.check_updates is not None:
+            check_updates = checked.check_updates
         options = LearnerOptions(
             learner_id=learner_id,
             mode=mode,
@@ -240,7 +242,7 @@ class Learner(Participant):
                 check_single_engine(model)
             check_single_process(model)
             model = unwrapped(model)
-            model = ModuleParameters(
+            model = checked = ModuleParameters(
                 model,
                 embedding_names=own_names(model, embedding_names),
                 frozen_weights=options.frozen_weights,
@@ -255,8 +257,11 @@ class Learner(Participant):
             )
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
-            attach_all(self._guesses, model, None if registry is None else registry.copies)
-            check_undeclared_copies(model, self._script.warn)
+        without_checks = [x for x in self._guesses if not isinstance(x, UpdateGuess)]
+        for parameters in module_parameters_in(model):
+            guesses = self._guesses if parameters is checked else without_checks
+            attach_all(guesses, parameters, None if registry is None else registry.copies)
+            check_undeclared_copies(parameters, self._script.warn)
         capture = None if training_state is None else lambda: training_state(self)
         self._has_checkpoints = self._open_session(model, registry, capture)
         self.metrics, self.trace = self._root.metrics, self._root.exchange.trace

@@ -19,6 +19,7 @@ from learner_client.model.module_buffers import buffers_of
 from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import KnowsModel, Parameters
 from learner_client.model.saved_forms import export_names_of
+from learner_client.model.wrapped_parameters import module_parameters_in
 from learner_client.monitoring.metrics import LearnerCollector
 from learner_client.monitoring.monitor import Monitor
 from learner_client.monitoring.overhead import OverheadMeter
@@ -119,7 +120,8 @@ class Components:
 
         self._parameters = parameters
         self.model = parameters if isinstance(parameters, KnowsModel) else None
-        self.observers = () if self.model is None else self.model.observers
+        wrapped = [x for each in module_parameters_in(parameters) for x in each.observers]
+        self.observers = wrapped if self.model is None else self.model.observers
         self.boundary = Boundary(name, self._carrier, exchange, self.observers)
         self.divergence = DivergenceGuard(name, exchange)
         buffers = buffers_of(parameters, options.merged_buffers or ())

@@ -53,7 +53,8 @@ def plain_name(name: str) -> str:
 class Parameters(Protocol):
     """Access to a model's trainable parameters, as one flat fp32 vector per fragment.
 
-    Implement it to give ``Learner`` a model that is not an ``nn.Module``.
+    Implement it to give ``Learner`` a model that is not an ``nn.Module``. If it wraps a
+    `ModuleParameters`, keep that in an attribute, so that the learner can check its optimizers.
     """
 
     @property
@@ -119,6 +120,9 @@ class ModuleParameters:
 
     Tied parameters count once, under their first name. By default, the embeddings are the weights
     of ``nn.Embedding`` and ``nn.EmbeddingBag`` and anything tied to them.
+
+    A subclass's `write_fragment` gets every update. If the run keeps delayed steps, the host then
+    adds those, and waits for the device to do so.
 
     Args:
         model: the model. Its parameter objects must not be replaced afterwards.

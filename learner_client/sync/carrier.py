@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeAlias, TypeGuard, TypeVar
 
 import numpy as np
 import torch
@@ -192,7 +192,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         parameters = self._parameters
         if pushed is None:
             parameters.write_fragment(fragment, published)
-        elif isinstance(parameters, ModuleParameters) and parameters.transfers.has_devices:
+        elif _keeps_steps_on_devices(parameters):
             parameters.keep_steps_on_devices(fragment, published, pushed.vector)
         else:
             write_keeping_steps(parameters, fragment, published, pushed.vector)
@@ -201,7 +201,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture
     ) -> None:
         """See `Carrier`."""
-        if isinstance(self._parameters, ModuleParameters):
+        if _keeps_steps_on_devices(self._parameters):
             self._parameters.transfers.stage_pushed(fragment.index, published, pushed.vector)
 
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
@@ -264,6 +264,18 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         if self._staging is not None:
             self._staging.stage(fragment, published)
         return published
+
+
+def _keeps_steps_on_devices(parameters: Parameters) -> TypeGuard[ModuleParameters]:
+    """That shortcut bypasses two public methods, so a script must have replaced neither."""
+    return (
+        isinstance(parameters, ModuleParameters)
+        and parameters.transfers.has_devices
+        and all(
+            getattr(getattr(parameters, name), "__func__", None) is getattr(ModuleParameters, name)
+            for name in ("read_fragment", "write_fragment")
+        )
+    )
 
 
 def carrier_of(model: Parameters | DividedModel) -> AnyCarrier:

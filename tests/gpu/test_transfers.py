@@ -91,11 +91,17 @@ def test_a_capture_has_the_update_but_not_the_next_step_wherever_the_layers_move
     on_device.run(round_trips, on_device.device)
 
 
-def kept_steps(device: str) -> None:
+class Recording(ModuleParameters):
+    def write_fragment(self, fragment, vector):
+        super().write_fragment(fragment, vector)
+        self.written = vector.clone()
+
+
+def kept_steps(device: str, is_subclass: bool) -> None:
     side_stream.SLAB_ELEMENTS = 64
     model = nn.Sequential(*(nn.Linear(9, 9) for _ in range(12)))
     model[1].bfloat16()
-    parameters = ModuleParameters(model)
+    parameters = (Recording if is_subclass else ModuleParameters)(model)
     carrier = ProcessCarrier(parameters)
     for places in ([device], [device, "cpu"]):
         for index, layer in enumerate(model):
@@ -114,10 +120,13 @@ def kept_steps(device: str) -> None:
                 carrier.stage_pushed(fragment, published, pushed)
             carrier.write(fragment, published, pushed)
             assert torch.equal(carrier.read(fragment), parameters.local_view_of(fragment, expected))
+            if is_subclass:
+                assert torch.equal(parameters.written, expected)
 
 
-def test_a_device_keeps_the_delayed_steps_with_the_same_bits_as_the_host(on_device):
-    on_device.run(kept_steps, on_device.device)
+@pytest.mark.parametrize("is_subclass", [False, True])
+def test_a_device_keeps_the_delayed_steps_with_the_same_bits_as_the_host(on_device, is_subclass):
+    on_device.run(kept_steps, on_device.device, is_subclass)
 
 
 def peaks_with_kept_steps() -> list[float]:
