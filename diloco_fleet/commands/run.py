@@ -34,7 +34,14 @@ from diloco_fleet.local.final_model import name_final_model
 from diloco_fleet.local.journal import FleetJournal
 from diloco_fleet.local.output import lossy_output
 from diloco_fleet.local.plan import Plan, check_machine, make_plan
-from diloco_fleet.local.prepare import check_stores, existing_run, new_run, with_corpus, write_run
+from diloco_fleet.local.prepare import (
+    check_stores,
+    existing_run,
+    new_run,
+    with_corpus,
+    write_run,
+    write_settled,
+)
 from diloco_fleet.local.process import Restart, RestartPolicy
 from diloco_fleet.local.restore import (
     begun_at,
@@ -426,10 +433,21 @@ def _supervise(
             poller=poller,
             screen=screen,
             journal=journal,
+            on_first_round=lambda: _complete_config(files, resolved, screen),
         )
         outcome = supervisor.run(director.tick)
+    if not director.has_seen_round:  # A short run can end between two polls.
+        _complete_config(files, resolved, screen)
     journal.record("end", f"run {outcome.name}", outcome=outcome.name)
     return outcome
+
+
+def _complete_config(files: RunFiles, resolved: Resolved, screen: Screen) -> None:
+    """A failure is only shown, because a resumed run takes these settings from its store."""
+    try:
+        write_settled(files, resolved)
+    except DilocoError as error:
+        screen.show(f"config.toml lacks {', '.join(sorted(resolved.left_open))}: {error.message}")
 
 
 def is_complete(files: RunFiles, run: RunSettings) -> bool:

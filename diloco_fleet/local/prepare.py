@@ -14,7 +14,7 @@ from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.text import printable
 from diloco_fleet.local.corpus_options import READING, as_prepared
 from diloco_fleet.local.progress import reading_progress
-from diloco_fleet.local.settings import Resolved
+from diloco_fleet.local.settings import Resolved, begun_in
 from diloco_fleet.run_files import RunFiles
 from learner_client.train.corpus import INDEXED, describe_sources, open_corpus
 from learner_client.train.image_corpus import write_corpus_for
@@ -153,3 +153,21 @@ def write_run(files: RunFiles, resolved: Resolved) -> None:
         write_file(files.config, resolved.to_toml())
         if not resolved.command:
             write_file(files.trainer, resolved.trainer.value.to_json() + "\n")
+
+
+def write_settled(files: RunFiles, resolved: Resolved) -> None:
+    """Adds the settings that were left to the synchronizer to config.toml, if it has stored them.
+
+    Raises:
+        DilocoError: DISK_FULL or STORAGE_FAILED.
+    """
+    if not resolved.left_open:
+        return
+    settled = {name: x for name, x in begun_in(files).items() if name in resolved.left_open}
+    if not settled:
+        return
+    value = dataclasses.replace(resolved.run.value, **settled)
+    run = dataclasses.replace(resolved.run, value=value)
+    whole = dataclasses.replace(resolved, run=run, left_open=resolved.left_open.difference(settled))
+    with storage_errors(files.config, "writing"):
+        write_file(files.config, whole.to_toml())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from diloco_fleet.admin.status import StatusPoller
@@ -27,6 +28,8 @@ class Director:
         poller: provides the synchronizers' status.
         screen: shows the view.
         journal: records the layout once it is known.
+        on_first_round: is called once, when the status first shows a merged round.
+        has_seen_round: whether that has happened.
     """
 
     files: RunFiles
@@ -36,6 +39,8 @@ class Director:
     poller: StatusPoller
     screen: Screen
     journal: FleetJournal
+    on_first_round: Callable[[], None]
+    has_seen_round: bool = False
     _eta: Eta = field(default_factory=Eta)
     _warnings: WarningFeed = field(default_factory=WarningFeed)
     _layout_known: bool = False
@@ -44,7 +49,11 @@ class Director:
         """Updates the screen without blocking."""
         if not self._layout_known:
             self._note_layout()
-        for line in self._warnings.news(self.poller.snapshot().status):
+        status = self.poller.snapshot().status
+        if not self.has_seen_round and status is not None and status.global_step:
+            self.has_seen_round = True
+            self.on_first_round()
+        for line in self._warnings.news(status):
             self.screen.show(line)
         self.screen.tick(self.scene)
 

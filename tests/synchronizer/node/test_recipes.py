@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import shutil
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,10 @@ from decoupled_diloco.rpc.settings_proto import settings_from_proto, settings_to
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.commands.prepare import _synchronizer_toml
 from diloco_fleet.local.plan import run_flags
+from diloco_fleet.local.prepare import write_settled
 from diloco_fleet.local.restore import begun_at
 from diloco_fleet.local.settings import resolve, resolve_resumed
+from diloco_fleet.run_files import RunFiles
 from synchronizer_server.leader.first_layout import first_layout
 from synchronizer_server.node.run_settings import SettingsAdopted, choose_settings
 from synchronizer_server.replication import messages
@@ -174,6 +177,10 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
     assert of_recipe(restarted) == of_recipe(choose(store, listing(tmp_path)).run) == of_recipe(run)
     resumed = resolve_resumed({}, {}, None, tmp_path / "config.toml").run.value
     assert of_recipe(resumed) == of_recipe(run)
+    write_settled(RunFiles(tmp_path), launched)
+    written = tomllib.loads((tmp_path / "config.toml").read_text())["run"]
+    assert written["sync_interval"] == written["num_fragments"] == interval
+    assert resolve_resumed({}, {}, None, tmp_path / "config.toml").run.value == resumed
     for change in ({"codec_up": "int8"}, {"sync_interval": 12}):
         for choice in (choose(store, **change), choose(store, listing(tmp_path, **change))):
             assert of_recipe(choice.run) == of_recipe(run) | change
