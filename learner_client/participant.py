@@ -43,6 +43,7 @@ from learner_client.services.hooks import StepHooks
 from learner_client.services.probe import LoopProbe
 from learner_client.services.schedule import GlobalSchedule
 from learner_client.services.script import Guess, Script, ScriptWarning
+from learner_client.services.step_length import describe_short_steps
 from learner_client.services.trainer_record import TrainerRecord
 from learner_client.services.watchdog import Watchdog
 from learner_client.session import CLOSE_S, ProcessState, Session, View
@@ -650,15 +651,23 @@ class Participant(ABC):
                 guess.on_join()
                 self._joined_guesses.callback(guess.on_leave)
             self._load_position()
-            warning = self._schedule.fit(self.settings, self._view.progress)
-            if warning and self._session is not None:
-                self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
+            self._fit_schedule()
             self._follow_run()
         except BaseException:
             self._leave("gave up joining")
             raise
         self._hooks.attach(lambda num_tokens: self._step(num_tokens, None, None))
         self._stepped_at = self._meter.joined(entered_at=entered_at)
+
+    def _fit_schedule(self) -> None:
+        warning = self._schedule.fit(self.settings, self._view.progress)
+        if self._session is None:
+            return
+        layout = self._session.exchange.layout
+        if not warning and self._schedule.has_schedulers and layout is not None:
+            warning = describe_short_steps(self.settings, layout)
+        if warning:
+            self._session.warn(Reason.SCHEDULE_NOT_FITTED, warning)
 
     def _load_position(self) -> None:
         notes, run_uid, is_branch = self._call(

@@ -89,6 +89,11 @@ class GlobalSchedule:
         self._created: list[tuple[LRScheduler, dict[str, Any]]] = []
         self._is_own = False
 
+    @property
+    def has_schedulers(self) -> bool:
+        """Whether the script has given any."""
+        return bool(self._schedulers)
+
     def watch(self, stateful: Iterable[object]) -> None:
         """Keeps the states of the schedulers among objects that a checkpoint may overwrite."""
         plain = map(plain_scheduler, stateful)
