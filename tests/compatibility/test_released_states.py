@@ -7,12 +7,12 @@ import contextlib
 import pytest
 
 from tests.compatibility.record_states import NUM_SAMPLES, RANK_STATES, train_on_loaders
-from tests.compatibility.versions import NEWEST, in_ci, recorded, releases_from, unpack
+from tests.compatibility.versions import NEWEST, in_ci, recorded, unpack
 from tests.support.learner import state_cases
 from tests.support.learner.island_ranks import Job
 
 
-@pytest.mark.parametrize("release", releases_from("0.4.0"))
+@pytest.mark.parametrize("release", in_ci("0.4.0", NEWEST, first="0.4.0"))
 def test_every_loader_finishes_its_second_epoch(release, tmp_path):
     before = unpack(recorded(release) / "states.tar.xz", tmp_path)["loaders"]
     after = train_on_loaders(tmp_path / "loaders", 6)

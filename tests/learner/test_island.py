@@ -139,7 +139,7 @@ def test_all_ranks_keep_the_steps_since_their_push_and_push_them_next(job, kind,
             assert torch.equal(push.vector, base - kept)
 
 
-@pytest.mark.parametrize("kind", ["ddp", "hsdp"])
+@pytest.mark.parametrize("kind", ["ddp", "hsdp", "ddp with masters"])
 @pytest.mark.parametrize("enter", [cases.enter, cases.enter_with_flat_vectors], ids=["cpu", "gpu"])
 def test_one_sync_makes_replicas_equal_again_and_keeps_their_steps(job, kind, enter):
     settings = {"strategy": "sub-tensor", "num_fragments": 5, "overlap": 4, "codec_down": "fp32"}
@@ -159,7 +159,8 @@ def test_one_sync_makes_replicas_equal_again_and_keeps_their_steps(job, kind, en
         wait_for(lambda: job.run(cases.num_updates)[0] == before + 5, "the updates")
         job.run(cases.end_step)
         assert [set(x) for x in job.run(cases.local_values)] == [{0.25}] * 4
-        assert [x for x, _ in job.run(cases.shard_traffic)] == [5] * 4, "only for the pushes"
+        num_passes = 2 if "masters" in kind else 1  # Only receivers need another rank's copy.
+        assert [x for x, _ in job.run(cases.shard_traffic)] == [5 * num_passes] * 4
 
 
 @pytest.mark.release

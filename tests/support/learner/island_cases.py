@@ -38,6 +38,7 @@ from learner_client.island.parameters import IslandParameters
 from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
 from learner_client.model.parts import module_of
+from learner_client.model.placement import FlatRange, Placement
 from learner_client.model.tensors import bytes_of, local_tensor
 from learner_client.model.transfers import Transfers
 from learner_client.sync.updates import StagedUpdate
@@ -97,10 +98,22 @@ def refusal(call) -> list:
 
 
 def enter(kind: str, options: dict) -> list:
+    now.masters = {}
+    if kind == "ddp with masters":
+        kind = "ddp"
+        options = options | {"placement": half_in_master}
     now.model = spread(kind)
     now.optimizer = torch.optim.SGD(now.model.parameters(), lr=0.01)
     now.island = Island(now.model, learner_id="island", **options).__enter__()
     return now.island.rank_shard
+
+
+def half_in_master(name: str, parameter: nn.Parameter) -> Placement:
+    """Two ranks have the master weights of each half, which the other two only receive."""
+    middle = parameter.numel() // 2
+    start, stop = (middle, parameter.numel()) if dist.get_rank() % 2 else (0, middle)
+    master = now.masters.setdefault(parameter, parameter.detach().flatten()[start:stop].clone())
+    return Placement(name, parameter.shape, master=FlatRange(master, start, stop))
 
 
 def use_flat_vectors() -> None:
@@ -171,14 +184,18 @@ def spoil() -> None:
     train(now.model, now.optimizer)
 
 
+def trained_weights() -> list[torch.Tensor]:
+    return [now.masters.get(x, local_tensor(x)) for x in now.model.parameters()]
+
+
 @torch.no_grad()
 def shift(by: float, per_rank: float = 0.0) -> None:
-    for parameter in now.model.parameters():
-        local_tensor(parameter).add_(by + per_rank * dist.get_rank())
+    for weights in trained_weights():
+        weights.add_(by + per_rank * dist.get_rank())
 
 
 def local_values() -> list:
-    return torch.cat([local_tensor(x).flatten() for x in now.model.parameters()]).tolist()
+    return torch.cat([x.flatten() for x in trained_weights()]).tolist()
 
 
 def load_other_weights() -> None:
