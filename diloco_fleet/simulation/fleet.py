@@ -189,10 +189,11 @@ class Fleet:
 def _tensors(settings: RunSettings, *, has_shards: bool) -> list[TensorSpec]:
     """Returns an embedding, then wide and tall matrices and a vector.
 
+    Each is larger than two updates in int4, or the leader would send only whole fragments.
     With shards, fragments have one to four slabs, and tensors and rows cross their bounds.
     """
-    matrices = itertools.islice(itertools.cycle(((3, 4), (4, 3))), settings.num_fragments - 1)
-    shapes: list[tuple[int, ...]] = [(5, 2), *matrices, (3,)]
+    matrices = itertools.islice(itertools.cycle(((6, 8), (17, 8))), settings.num_fragments - 1)
+    shapes: list[tuple[int, ...]] = [(20, 3), *matrices, (40,)]
     if has_shards:
         rows = itertools.islice(itertools.cycle((7, 4, 7, 2)), len(shapes))
         shapes = [(count, SMALL_SLAB // 3) for count in rows]

@@ -28,6 +28,7 @@ from synchronizer_server.core import events as ev
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.election.leadership import Candidate, Leadership
 from synchronizer_server.fragments.pending_pushes import PendingPush
+from synchronizer_server.fragments.updates import Update
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.membership import LeaseStore, Membership
 from synchronizer_server.membership.memory import MemoryMembership
@@ -250,6 +251,10 @@ class SimulatedSynchronizer(Machine):
         def on_added(_: None, transfer: PendingPush, answer: object, **__: object) -> None:
             oracle.on_added(engine, transfer.key)
 
+        def on_planned(plan: list[Update], *_: object) -> None:
+            self.environment.counts["deltas_planned"] += sum(x.base is not None for x in plan)
+
+        observe(loop, engine.updates.plan, on_planned)
         # The core returns its effects before the engine carries them out.
         observe(loop, engine.core.handle, on_event)
         observe(loop, engine.fragments.add, on_added)

@@ -201,6 +201,9 @@ def the_volumes_hold_the_seed_of_an_abandoned_run(seed):
     with sharded_fleet(seed) as fleet:
         for synchronizer in fleet.synchronizers:
             write_foreign_ranges(fleet, synchronizer.shards[0], 0, [Position(1, 0)] * 3)
+        fleet.environment.is_training = False  # A round would replace the seed.
+        fleet.until(lambda: all(fleet.tip_of(x) for x in fleet.synchronizers))
+        fleet.environment.is_training = True
         fleet.until(fleet.is_healthy)
         assert fleet.oracle.num_rounds_published <= 3, "the standby did not get the seed"
         assert not fleet.converge()

@@ -23,7 +23,7 @@ from types import ModuleType
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("synchronizer_server", "learner_client", "diloco_fleet")
 MOST_SEEDS = 600
-MOST_CPU_S = 15.0
+MOST_CPU_S = 60.0
 """Per simulation. Virtual time cannot end a mutant that loops without awaiting."""
 
 
@@ -87,7 +87,7 @@ CAUGHT_BY = {
     "pruning_ignores_retained_versions":
         "retained_versions_outlive_the_checkpoints_that_replace_them",
     "entries_are_sent_whatever_the_standby_holds":
-        "a_delayed_write_names_a_standby_that_has_died_since",
+        "a_standby_returns_after_checkpoints_replaced_its_versions",
     "warm_states_are_not_checked_against_the_record":
         "a_standby_takes_over_after_it_failed_to_write_a_round",
     "acceptance_is_undone_by_fencing": "a_learner_is_replaced_after_its_push_was_accepted",

@@ -351,6 +351,24 @@ def a_standby_with_a_new_disk_takes_over(seed):
         assert not fleet.converge()
 
 
+def a_standby_returns_after_checkpoints_replaced_its_versions(seed):
+    """The remaining log entries do not fit its states, so it must receive whole ones."""
+    with directed_fleet(seed, num_learners=2, num_fragments=3, sync_interval=3) as fleet:
+        leader, standby = fleet.until_healthy()
+        standby.kill()
+        _, held = fleet.tip_of(standby)
+
+        def has_gap():
+            logs = leader.store.cut().logs
+            return any(x.entries and x.checkpoint.global_step > held for x in logs)
+
+        fleet.until(has_gap)
+        fleet.environment.is_training = False
+        standby.start()
+        fleet.wait(5.0)
+        assert fleet.tip_of(standby) == fleet.tip_of(leader), "the standby does not catch up"
+
+
 def a_cut_stays_in_use_for_many_rounds(seed):
     """A slow standby or a snapshot still reads its files after checkpoints have replaced them."""
     with directed_fleet(seed, retained_updates=1) as fleet:
@@ -444,6 +462,7 @@ SCENARIOS = (
     retained_versions_outlive_the_checkpoints_that_replace_them,
     a_standby_that_missed_rounds_restarts_while_the_leader_is_dead,
     a_standby_with_a_new_disk_takes_over,
+    a_standby_returns_after_checkpoints_replaced_its_versions,
     a_standby_takes_over_after_it_failed_to_write_a_round,
     a_checkpoint_fails_on_a_full_disk,
     a_learner_pushes_against_a_base_that_is_several_versions_old,

@@ -23,5 +23,6 @@ def check_outcomes(outcomes: list[SimulationOutcome]) -> None:
     faults = sum(n for x in outcomes for k, n in x.counts.items() if "_at_" in k or "fault" in k)
     assert faults > size, "hardly a fault"
     assert {x.recipe for x in outcomes} == {FAST, CLASSIC}
-    for name in ("matrices_flattened", "updates_that_kept_steps"):
-        assert sum(x.counts[name] for x in outcomes) > size, name
+    default = [x for x in outcomes if x.recipe == FAST]
+    for name in ("matrices_flattened", "updates_that_kept_steps", "deltas_planned"):
+        assert sum(x.counts[name] for x in default) > 3 * len(default), name
