@@ -164,11 +164,16 @@ class Components:
             return LocalRun(self.exchange, self._carrier, settings, self.states.saved, frozen)
         assert self.search is not None, "a learner of a fleet"
         self.buffers.copy_initial()
-        names = export_names_of(self._parameters, self._options.tokenizer)
+        identity = dataclasses.replace(
+            self._identity,
+            frozen=frozen,
+            export_names=export_names_of(self._parameters),
+            tokenizer=self._options.tokenizer,
+        )
         return Worker(
             exchange=self.exchange,
             carrier=self._carrier,
-            identity=dataclasses.replace(self._identity, frozen=frozen, export_names=names),
+            identity=identity,
             search=self.search,
             runtime=self._options.runtime,
             states=self.states,

@@ -67,14 +67,21 @@ def describe_names(model: nn.Module) -> ExportNames:
         return dataclasses.replace(names, adapter_problem=repr(error)[:200])
 
 
-def export_names_of(parameters: object, tokenizer: object = None) -> str:
+def export_names_of(parameters: object) -> str:
     """Returns the JSON for the join of a module or an island; empty for other ``Parameters``."""
     if isinstance(parameters, ModuleParameters):
         names = describe_names(parameters.module)
     else:
         names = getattr(parameters, "export_names", ExportNames())
-    if tokenizer is not None:
-        names = _with_tokenizer(names, tokenizer)
+    return _encode(names)
+
+
+def add_tokenizer(export_names: str, tokenizer: object) -> str:
+    """Adds a tokenizer's files to the result of `export_names_of`. It can take many seconds."""
+    return _encode(_with_tokenizer(ExportNames.from_json(export_names), tokenizer))
+
+
+def _encode(names: ExportNames) -> str:
     if len(text := names.to_json()) <= _MAX_JSON_BYTES:
         return text
     problem = f"its description exceeds {_MAX_JSON_BYTES >> 20} MiB"

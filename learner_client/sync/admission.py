@@ -26,6 +26,7 @@ from learner_client.checkpoint.saved_state import ResumePoint
 from learner_client.core.learner_core import LearnerCore
 from learner_client.core.origin import Origin
 from learner_client.core.prefixes import NO_PREFIXES, layout_matching, prefixes_in
+from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
 from learner_client.sync.link import LearnerLink
@@ -48,6 +49,8 @@ class Admission:
         self._link = link
         self._search = search
         self._saved = saved
+        self._export_names = link.identity.export_names
+        self._unpacked_tokenizer = link.identity.tokenizer
         if saved is not None and saved.leases is not None:
             link.exchange.data.restore(saved.leases)
         self._request_id = f"{link.runtime.rng.getrandbits(128):032x}"
@@ -88,6 +91,7 @@ class Admission:
         layout = link.exchange.layout
         if self._saved is not None:  # An island saves its versions without the copies.
             held = self._saved.versions | held
+        await self._pack_tokenizer()
         try:
             response = await link.transport.join(self._request(held))
         except DilocoError as error:
@@ -107,6 +111,17 @@ class Admission:
         link.exchange.trace.is_wanted = response.wants_trace
         link.exchange.on_joined(grant)
         return grant
+
+    async def _pack_tokenizer(self) -> None:
+        """Adds the tokenizer to the join if the run is new. That is slow, and no other reads it."""
+        if (tokenizer := self._unpacked_tokenizer) is None or self._link.exchange.grant is not None:
+            return
+        run = await _fetch_if_served(self._link.transport)
+        if run is None or not run.seeded:
+            self._export_names = await self._link.runtime.offload(
+                lambda: add_tokenizer(self._export_names, tokenizer)
+            )
+            self._unpacked_tokenizer = None
 
     async def _find_prefixes(self) -> bool:
         """Returns whether the run turns out to have the model's names with a wrapper's prefix."""
@@ -157,7 +172,7 @@ class Admission:
             layout_fingerprint="" if layout is None else layout.fingerprint,
             tensors=tensors_to([prefixes.spec(spec) for spec in tensors]),
             frozen=frozen_to(frozen),
-            export_names_json="" if has_merged else link.identity.export_names,
+            export_names_json="" if has_merged else self._export_names,
             held=held_to(held),
             clock=link.clock(),
             previous_incarnation=None if previous is None else incarnation_to(previous),

@@ -26,6 +26,7 @@ class Identity:
         fingerprints: texts by name, which the synchronizer compares with the run's.
         frozen: the model's frozen tensors, which the synchronizer compares with the run's.
         export_names: the model's `ExportNames` as JSON, which a new run keeps.
+        tokenizer: the script's, whose files a new run keeps too; None without one.
     """
 
     learner_id: str
@@ -35,6 +36,7 @@ class Identity:
     fingerprints: dict[str, str] = field(default_factory=dict)
     frozen: tuple[FrozenTensor, ...] = ()
     export_names: str = ""
+    tokenizer: object = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,7 +11,7 @@ from decoupled_diloco.rpc.frozen import FrozenTensor
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from learner_client import ModuleParameters
 from learner_client.model import pretrained_files
-from learner_client.model.saved_forms import export_names_of
+from learner_client.model.saved_forms import add_tokenizer, export_names_of
 from learner_client.published.export import write_export
 from learner_client.published.sources import open_published
 from synchronizer_server.leader.frozen import describe_frozen
@@ -31,7 +31,7 @@ def tokenizer(*words):
 
 def export(folder, model, *options, **described) -> str:
     """Exports a run whose first learner had a tokenizer."""
-    text = export_names_of(ModuleParameters(model), tokenizer("run"))
+    text = add_tokenizer(export_names_of(ModuleParameters(model)), tokenizer("run"))
     run = StoredRun(folder / "store", model, described={EXPORT_NAMES_KEY: text, **described})
     run.advance(1).store.close()
     return run_export(folder / "store", folder / "out", *options)

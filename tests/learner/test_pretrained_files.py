@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from pathlib import Path
 
 import pytest
 import zstandard
@@ -11,7 +12,7 @@ from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from learner_client import DilocoError, Learner, Reason, UsageError
 from learner_client.model import pretrained_files
 from learner_client.model.export_names import ExportNames
-from tests.support.learner.published_kit import StoredRun, run_export, tied_model
+from tests.support.learner.published_kit import StoredRun, run_export, synchronizer, tied_model
 
 
 def packed(data: bytes, **options) -> str:
@@ -48,3 +49,20 @@ def test_a_bad_file_is_refused_before_anything_is_written(tmp_path, monkeypatch,
 def test_a_tokenizer_that_cannot_save_itself_is_refused():
     with pytest.raises(UsageError, match="tokenizer is a str"):
         Learner(tied_model(), mode="local", tokenizer="gpt2")
+
+
+def test_only_the_learner_that_begins_a_run_packs_its_tokenizer(tmp_path):
+    class Tokenizer:
+        num_saves = 0
+
+        def save_pretrained(self, folder):
+            self.num_saves += 1
+            Path(folder, "vocab.txt").write_text("word")
+
+    tokenizer = Tokenizer()
+    with synchronizer() as fleet:
+        for name in "aba":
+            with Learner(tied_model(), address=fleet.address, learner_id=name, tokenizer=tokenizer):
+                assert tokenizer.num_saves == 1
+        run_export(fleet.address, tmp_path / "out")
+    assert (tmp_path / "out/vocab.txt").read_text() == "word"
