@@ -270,6 +270,16 @@ class Reason(StrEnum):
 
     Remedy: Use data leases, or size the data shards by the learners' speeds.
     """
+    SEED_DIFFERS = "SEED_DIFFERS"
+    """A script's shuffle seed is not the one that the run has recorded for its data.
+
+    Remedy: Use one seed on all learners, and give other data another name.
+    """
+    SOURCES_UNNAMED = "SOURCES_UNNAMED"
+    """The run has several data sets that only their lengths tell apart.
+
+    Remedy: Give `FleetBatchSampler` their names, and every learner the same data.
+    """
     LEASES_UNUSED = "LEASES_UNUSED"
     """The run leases its data, but a loader chooses its own samples.
 
@@ -492,6 +502,8 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.DATA_REPLAYED: _DROPPED,
     Reason.DATA_NOT_RESUMED: _DROPPED,
     Reason.SHARDS_UNEVEN: _DROPPED,
+    Reason.SEED_DIFFERS: _DROPPED,
+    Reason.SOURCES_UNNAMED: _DROPPED,
     Reason.LEASES_UNUSED: _DROPPED,
     Reason.RATES_DIFFER: _DROPPED,
     Reason.WORK_DISCARDED: _DROPPED,

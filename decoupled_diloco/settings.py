@@ -267,7 +267,12 @@ class RunSettings:
         Group.DATA,
         bounds=(0, inf),
     )
-    data_lease_length: int = setting(256, "samples per data lease", Group.DATA, bounds=(1, inf))
+    data_lease_length: int = setting(
+        256,
+        "usual samples per data lease; learners ask for more as their batch and link need",
+        Group.DATA,
+        bounds=(1, inf),
+    )
     snapshot_every: int = setting(
         0,
         "global steps between snapshots of the whole fleet; 0 takes them only on request",

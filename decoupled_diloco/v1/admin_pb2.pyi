@@ -762,6 +762,7 @@ class DataStatus(_message.Message):
     NUM_LEASED_FIELD_NUMBER: _builtins.int
     NUM_MERGED_FIELD_NUMBER: _builtins.int
     NUM_RETURNED_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
     mode: _builtins.str
     """shards or leases."""
     epoch: _builtins.int
@@ -774,6 +775,10 @@ class DataStatus(_message.Message):
     """Samples that are merged into the model, over all passes."""
     num_returned: _builtins.int
     """Samples that were given back by learners that died, over all passes."""
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceStatus]:
+        """Each source, if the run has a named one. The figures above are then those of all together."""
+
     def __init__(
         self,
         *,
@@ -783,14 +788,53 @@ class DataStatus(_message.Message):
         num_leased: _builtins.int = ...,
         num_merged: _builtins.int = ...,
         num_returned: _builtins.int = ...,
+        sources: _abc.Iterable[Global___SourceStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "mode", b"mode", "num_free", b"num_free", "num_leased", b"num_leased", "num_merged", b"num_merged", "num_returned", b"num_returned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "mode", b"mode", "num_free", b"num_free", "num_leased", b"num_leased", "num_merged", b"num_merged", "num_returned", b"num_returned", "sources", b"sources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DataStatus: _TypeAlias = DataStatus  # noqa: Y015
+
+@_typing.final
+class SourceStatus(_message.Message):
+    """Progress through one data source."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    NUM_MERGED_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name; empty for the unnamed source."""
+    length: _builtins.int
+    """Samples per epoch; 0 for endless data."""
+    num_merged: _builtins.int
+    """Samples that are merged into the model or skipped, over all epochs."""
+    share: _builtins.float
+    """Their share of those of all sources, from 0 to 1."""
+    epochs: _builtins.float
+    """Their number in epochs; 0 for endless data."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        length: _builtins.int = ...,
+        num_merged: _builtins.int = ...,
+        share: _builtins.float = ...,
+        epochs: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epochs", b"epochs", "length", b"length", "name", b"name", "num_merged", b"num_merged", "share", b"share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SourceStatus: _TypeAlias = SourceStatus  # noqa: Y015
 
 @_typing.final
 class SnapshotStatus(_message.Message):

@@ -281,6 +281,8 @@ class JoinRequest(_message.Message):
     ADDED_TOKENS_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
+    SOURCE_LEASES_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Oldest protocol version that the learner supports; its only one if the newest is 0."""
     run_id: _builtins.str
@@ -326,6 +328,8 @@ class JoinRequest(_message.Message):
     """With `leases`: the samples per epoch of the data that they belong to; 0 if that is unknown."""
     release: _builtins.str
     """The learner's release of this software; empty before 0.6.0."""
+    knows_sources: _builtins.bool
+    """True if the learner can train in a run with named data sources, as since release 0.7.0."""
     @_builtins.property
     def tensors(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TensorSpec]:
         """The model's trainable tensors."""
@@ -373,6 +377,10 @@ class JoinRequest(_message.Message):
         has another text under one of these names.
         """
 
+    @_builtins.property
+    def source_leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
+        """Like `leases`, for every source. If it is set, `leases` serves only earlier leaders."""
+
     def __init__(
         self,
         *,
@@ -403,10 +411,12 @@ class JoinRequest(_message.Message):
         added_tokens: _builtins.str = ...,
         data_length: _builtins.int = ...,
         release: _builtins.str = ...,
+        knows_sources: _builtins.bool = ...,
+        source_leases: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "claim", b"claim", "clock", b"clock", "previous_incarnation", b"previous_incarnation", "shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "tensors", b"tensors"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_shard", b"_shard", "added_tokens", b"added_tokens", "claim", b"claim", "clock", b"clock", "data_length", b"data_length", "export_names_json", b"export_names_json", "fingerprints", b"fingerprints", "follows_tokens", b"follows_tokens", "frozen", b"frozen", "held", b"held", "knows_sources", b"knows_sources", "labels", b"labels", "layout_fingerprint", b"layout_fingerprint", "learner_id", b"learner_id", "leases", b"leases", "newest_protocol_version", b"newest_protocol_version", "packed", b"packed", "previous_incarnation", b"previous_incarnation", "protocol_version", b"protocol_version", "records_parts", b"records_parts", "relays_claim", b"relays_claim", "release", b"release", "request_id", b"request_id", "run_id", b"run_id", "run_uid", b"run_uid", "shard", b"shard", "site", b"site", "snapshot", b"snapshot", "source_leases", b"source_leases", "tensors", b"tensors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__shard: _TypeAlias = _typing.Literal["shard"]  # noqa: Y015
     _WhichOneofArgType__shard: _TypeAlias = _typing.Literal["_shard", b"_shard"]  # noqa: Y015
@@ -485,6 +495,130 @@ class DataLease(_message.Message):
 Global___DataLease: _TypeAlias = DataLease  # noqa: Y015
 
 @_typing.final
+class DataSource(_message.Message):
+    """A data set with its own order and epochs. The run keeps the first declaration of each name."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    SEED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name; empty for the unnamed source, which is the only one before release 0.7.0."""
+    length: _builtins.int
+    """Samples per epoch; 0 for endless data."""
+    seed: _builtins.str
+    """The shuffle seed in decimal; empty for none."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        length: _builtins.int = ...,
+        seed: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["length", b"length", "name", b"name", "seed", b"seed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DataSource: _TypeAlias = DataSource  # noqa: Y015
+
+@_typing.final
+class SourceLeases(_message.Message):
+    """Some leases of one source. Each source numbers its own leases."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    LEASES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def source(self) -> Global___DataSource:
+        """The source."""
+
+    @_builtins.property
+    def leases(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataLease]:
+        """The leases, in order."""
+
+    def __init__(
+        self,
+        *,
+        source: Global___DataSource | None = ...,
+        leases: _abc.Iterable[Global___DataLease] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leases", b"leases", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SourceLeases: _TypeAlias = SourceLeases  # noqa: Y015
+
+@_typing.final
+class LeaseWish(_message.Message):
+    """Asks for one lease of a source."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    NUM_SAMPLES_FIELD_NUMBER: _builtins.int
+    num_samples: _builtins.int
+    """The length of the lease. It is shorter at the end of an epoch or of a returned range."""
+    @_builtins.property
+    def source(self) -> Global___DataSource:
+        """The source as the script declares it."""
+
+    def __init__(
+        self,
+        *,
+        source: Global___DataSource | None = ...,
+        num_samples: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_samples", b"num_samples", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseWish: _TypeAlias = LeaseWish  # noqa: Y015
+
+@_typing.final
+class LeasePlaces(_message.Message):
+    """A learner's positions in the named sources, as three lists of equal length."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCES_FIELD_NUMBER: _builtins.int
+    LEASE_IDS_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the sources."""
+
+    @_builtins.property
+    def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The lease in use of each."""
+
+    @_builtins.property
+    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The first untrained position in that lease."""
+
+    def __init__(
+        self,
+        *,
+        sources: _abc.Iterable[_builtins.str] | None = ...,
+        lease_ids: _abc.Iterable[_builtins.int] | None = ...,
+        positions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ids", b"lease_ids", "positions", b"positions", "sources", b"sources"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeasePlaces: _TypeAlias = LeasePlaces  # noqa: Y015
+
+@_typing.final
 class JoinResponse(_message.Message):
     """Grants an incarnation."""
 
@@ -508,6 +642,8 @@ class JoinResponse(_message.Message):
     LOADERS_FIELD_NUMBER: _builtins.int
     SHARD_ADDRESSES_FIELD_NUMBER: _builtins.int
     MAX_PARTS_FIELD_NUMBER: _builtins.int
+    KNOWS_SOURCES_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
     layout_fingerprint: _builtins.str
     """Fingerprint of the run's layout."""
     seed: _builtins.bool
@@ -528,6 +664,8 @@ class JoinResponse(_message.Message):
     """True if the synchronizer reads LearnerWarning."""
     max_parts: _builtins.int
     """For the seed; see Pull."""
+    knows_sources: _builtins.bool
+    """True if the synchronizer reads LeaseDataRequest.wishes, as since release 0.7.0."""
     @_builtins.property
     def claim(self) -> _types_pb2.LeadershipClaim:
         """Claim of leadership of the synchronizer that answers; its term is the current term."""
@@ -568,6 +706,10 @@ class JoinResponse(_message.Message):
     def shard_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For the seed: host:port of each shard, if the synchronizer has several. See Pull."""
 
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataSource]:
+        """The data sources that the run has recorded."""
+
     def __init__(
         self,
         *,
@@ -589,10 +731,12 @@ class JoinResponse(_message.Message):
         loaders: Global___LoaderRecord | None = ...,
         shard_addresses: _abc.Iterable[_builtins.str] | None = ...,
         max_parts: _builtins.int = ...,
+        knows_sources: _builtins.bool = ...,
+        sources: _abc.Iterable[Global___DataSource] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "loaders", b"loaders", "origin", b"origin", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "wants_trace", b"wants_trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_warnings", b"accepts_warnings", "addresses", b"addresses", "claim", b"claim", "clock", b"clock", "incarnation", b"incarnation", "knows_sources", b"knows_sources", "layout_fingerprint", b"layout_fingerprint", "loaders", b"loaders", "local_step", b"local_step", "max_parts", b"max_parts", "origin", b"origin", "packed", b"packed", "protocol_version", b"protocol_version", "seed", b"seed", "settings", b"settings", "shard", b"shard", "shard_addresses", b"shard_addresses", "shared_frozen", b"shared_frozen", "sources", b"sources", "wants_trace", b"wants_trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -748,6 +892,7 @@ class InnerStep(_message.Message):
     OVERHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     DATA_LEASE_ID_FIELD_NUMBER: _builtins.int
     DATA_POSITION_FIELD_NUMBER: _builtins.int
+    DATA_PLACES_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     LOADERS_FIELD_NUMBER: _builtins.int
@@ -768,6 +913,10 @@ class InnerStep(_message.Message):
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock; own_step is the local step."""
+
+    @_builtins.property
+    def data_places(self) -> Global___LeasePlaces:
+        """The same for the named sources."""
 
     @_builtins.property
     def trace(self) -> _trace_pb2.Trace:
@@ -792,13 +941,14 @@ class InnerStep(_message.Message):
         overhead_seconds: _builtins.float = ...,
         data_lease_id: _builtins.int = ...,
         data_position: _builtins.int = ...,
+        data_places: Global___LeasePlaces | None = ...,
         trace: _trace_pb2.Trace | None = ...,
         signals: Global___TrainingSignals | None = ...,
         loaders: Global___LoaderRecord | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_places", b"data_places", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_position", b"data_position", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_places", b"data_places", "data_position", b"data_position", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
     _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
@@ -2399,6 +2549,7 @@ class LeaseDataRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
+    WISHES_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     request_id: _builtins.str
@@ -2415,6 +2566,10 @@ class LeaseDataRequest(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock."""
 
+    @_builtins.property
+    def wishes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseWish]:
+        """One lease for each of some sources. Without any, it asks for a lease of the unnamed source."""
+
     def __init__(
         self,
         *,
@@ -2423,10 +2578,11 @@ class LeaseDataRequest(_message.Message):
         request_id: _builtins.str = ...,
         clock: _types_pb2.Clock | None = ...,
         data_length: _builtins.int = ...,
+        wishes: _abc.Iterable[Global___LeaseWish] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id", "wishes", b"wishes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2446,6 +2602,7 @@ class LeaseDataResponse(_message.Message):
     STOP_FIELD_NUMBER: _builtins.int
     CLOCK_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
+    GRANTED_FIELD_NUMBER: _builtins.int
     lease_id: _builtins.int
     """Names the lease; goes up within an incarnation."""
     epoch: _builtins.int
@@ -2460,6 +2617,12 @@ class LeaseDataResponse(_message.Message):
     def clock(self) -> _types_pb2.Clock:
         """The synchronizer's clock."""
 
+    @_builtins.property
+    def granted(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
+        """Replaces the range above if the request has wishes. For each, it holds the source as the run
+        has recorded it, and at most one lease.
+        """
+
     def __init__(
         self,
         *,
@@ -2469,10 +2632,11 @@ class LeaseDataResponse(_message.Message):
         stop: _builtins.int = ...,
         clock: _types_pb2.Clock | None = ...,
         data_length: _builtins.int | None = ...,
+        granted: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length", "epoch", b"epoch", "lease_id", b"lease_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_data_length", b"_data_length", "clock", b"clock", "data_length", b"data_length", "epoch", b"epoch", "granted", b"granted", "lease_id", b"lease_id", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__data_length: _TypeAlias = _typing.Literal["data_length"]  # noqa: Y015
     _WhichOneofArgType__data_length: _TypeAlias = _typing.Literal["_data_length", b"_data_length"]  # noqa: Y015
@@ -2493,6 +2657,7 @@ class LeaveRequest(_message.Message):
     FAILED_ON_FIELD_NUMBER: _builtins.int
     FAILED_AFTER_STEPS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    FAILED_ON_SOURCES_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     reason: _builtins.str
@@ -2517,6 +2682,10 @@ class LeaveRequest(_message.Message):
     def warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___LearnerWarning]:
         """The warnings that its report stream has not carried. Empty before release 0.6.0."""
 
+    @_builtins.property
+    def failed_on_sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
+        """Like `failed_on`, for every source. If it is set, `failed_on` serves only earlier leaders."""
+
     def __init__(
         self,
         *,
@@ -2527,10 +2696,11 @@ class LeaveRequest(_message.Message):
         failed_on: _abc.Iterable[Global___DataLease] | None = ...,
         failed_after_steps: _builtins.int = ...,
         warnings: _abc.Iterable[Global___LearnerWarning] | None = ...,
+        failed_on_sources: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "failed_after_steps", b"failed_after_steps", "failed_on", b"failed_on", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "failed_after_steps", b"failed_after_steps", "failed_on", b"failed_on", "failed_on_sources", b"failed_on_sources", "incarnation", b"incarnation", "learner_id", b"learner_id", "reason", b"reason", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

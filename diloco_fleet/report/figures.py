@@ -26,6 +26,7 @@ from diloco_fleet.report.lineage import (
 from diloco_fleet.report.records import Evaluation, RunMetrics
 from diloco_fleet.report.run_warnings import RunWarning, run_warnings
 from diloco_fleet.report.sites import SiteFigures, site_figures
+from diloco_fleet.report.sources import SourceFigures, compute_source_figures
 from diloco_fleet.report.work import WorkShares, token_counts, work_shares
 from diloco_fleet.run_files import EVALUATOR, FLEET, is_synchronizer
 
@@ -91,6 +92,7 @@ class Report:
         export_command: writes the model of a run that has no evaluator; empty for other runs.
         evaluations: the curves of a user's evaluator, by title.
         given_up: processes that failed and were not started again.
+        sources: the leased data sources, if any has a name. ``data`` is then of the unnamed one.
         warnings: see ``run_warnings.run_warnings``.
         num_fragments: fragments of the layout, P. A small model has fewer than are set.
         has_learning_rates: whether any inner step recorded its learning rate.
@@ -135,6 +137,7 @@ class Report:
     export_command: str = ""
     evaluations: Mapping[str, Curve] = field(default_factory=dict)
     given_up: tuple[str, ...] = ()
+    sources: tuple[SourceFigures, ...] = ()
     warnings: tuple[RunWarning, ...] = ()
     num_fragments: int | None = None
     has_learning_rates: bool = False
@@ -202,6 +205,7 @@ def compute_report(
         num_fragments=layout[1] if layout[0] else None,
         has_learning_rates=any(x.rates for x in _steps(metrics)),
         sites=site_figures(metrics),
+        sources=compute_source_figures(metrics),
         work=work,
         work_by_learner=work_by_learner,
     )

@@ -102,6 +102,7 @@ def markdown(report: Report) -> str:
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
         _contributions(report),
         _work(report),
+        _sources(report),
         _sites(report),
         _waits(report),
         _leadership(report),
@@ -153,7 +154,7 @@ def _figures(report: Report) -> list[tuple[str, str]]:
             else f"median {overhead.median_s * 1e3:.2f} ms, p99 {overhead.p99_s * 1e3:.2f} ms, "
             f"{overhead.share:.2%} of the loop; a longer step lowers that share",
         ),
-        *([] if report.data is None else [("data", _ledger(report.data))]),
+        *_data(report),
         *([("export the model", report.export_command)] if report.export_command else []),
     ]
 
@@ -168,6 +169,13 @@ def _losses(report: Report) -> list[tuple[str, str]]:
     if first is None:
         return [("training loss", "not reported; call learner.record_loss(loss)")]
     return [("training loss", f"{_number(first)} at the start, {_number(last)} at the end")]
+
+
+def _data(report: Report) -> list[tuple[str, str]]:
+    if report.sources:
+        merged = sum(x.merged for x in report.sources)
+        return [("data", f"{merged:,} samples merged; sources: {len(report.sources):,}")]
+    return [] if report.data is None else [("data", _ledger(report.data))]
 
 
 def _ledger(data: DataLedger) -> str:
@@ -241,6 +249,21 @@ def _work(report: Report) -> str:
     ]
     names = ("learner", "tokens", "merged", "overwritten", "discarded")
     return f"## Work\n\n{markdown_table(names, rows)}" if rows else ""
+
+
+def _sources(report: Report) -> str:
+    rows = [
+        (
+            escaped(x.name or "(unnamed)"),
+            _share(x.share),
+            _number(x.epochs),
+            f"{x.merged:,}",
+            f"{x.returned:,}",
+        )
+        for x in report.sources
+    ]
+    names = ("source", "share", "epochs", "merged or skipped", "given back")
+    return f"## Data sources\n\n{markdown_table(names, rows)}" if rows else ""
 
 
 def _sites(report: Report) -> str:

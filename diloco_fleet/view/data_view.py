@@ -18,14 +18,21 @@ def data_lines(status: admin_pb2.GetStatusResponse) -> list[str]:
             f"data: epoch {data.epoch}, {data.num_free:,} samples free, {data.num_leased:,} on "
             f"lease, {data.num_merged:,} merged or skipped, {data.num_returned:,} given back"
         )
+    if data.sources:
+        largest = sorted(data.sources, key=lambda x: -x.share)
+        texts = [f"{x.name or '(unnamed)'} {x.share:.1%} ({x.epochs:.2f} epochs)" for x in largest]
+        lines.append(f"sources: {_join_first(texts)}")
     num_fragments = max(len(status.versions), 1)
     known = [x for x in status.learners if x.tokens_processed]
-    shown = [_learner_text(x, num_fragments) for x in known[:_MAX_SHOWN]]
-    if len(known) > _MAX_SHOWN:
-        shown.append(f"and {len(known) - _MAX_SHOWN} more")
-    if shown:
-        lines.append(f"tokens trained / merged: {', '.join(shown)}")
+    if known:
+        texts = [_learner_text(x, num_fragments) for x in known]
+        lines.append(f"tokens trained / merged: {_join_first(texts)}")
     return lines
+
+
+def _join_first(texts: list[str]) -> str:
+    rest = [f"and {len(texts) - _MAX_SHOWN} more"] if len(texts) > _MAX_SHOWN else []
+    return ", ".join([*texts[:_MAX_SHOWN], *rest])
 
 
 def _learner_text(learner: admin_pb2.LearnerStatus, num_fragments: int) -> str:

@@ -106,6 +106,8 @@ class ResumePoint:
             )
         if self.leases is not None:
             state["leases"] = self.leases.to_tensor()
+            if self.leases.named:
+                state["named_leases"] = json_tensor(self.leases.named_to_json())
         if self.trace:
             state["trace"] = torch.tensor(list(self.trace), dtype=torch.uint8, device="cpu")
         if self.origin.run_uid:
@@ -178,6 +180,7 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
         raise ValueError("the fingerprint is not a SHA-256 digest")
     if "leases" in state and "cut" not in state:
         raise ValueError("the state has leases but no snapshot")
+    named_leases = json_from(state["named_leases"]) if "named_leases" in state else ()
     return ResumePoint(
         fingerprint=fingerprint.hex(),
         local_step=int(state["local_step"].item()),
@@ -186,7 +189,7 @@ def _read(state: Mapping[str, torch.Tensor]) -> ResumePoint:
         ),
         published=published,
         cut=_cut_from(state["cut"]) if "cut" in state else None,
-        leases=saved_leases_from(state["leases"]) if "leases" in state else None,
+        leases=saved_leases_from(state["leases"], named_leases) if "leases" in state else None,
         trace=bytes(state["trace"].flatten().tolist()) if "trace" in state else b"",
         origin=Origin(**json_from(state["origin"])) if "origin" in state else Origin(),
         fresh_at=int(state["fresh_at"].item()) if "fresh_at" in state else 0,

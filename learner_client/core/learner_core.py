@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MOST_STEPS
+from decoupled_diloco.values.data_sources import (
+    LeasePlaces,
+)
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals
@@ -253,12 +256,22 @@ class LearnerCore:
         overhead_s: float,
         data_lease_id: int = 0,
         data_position: int = 0,
+        data_places: LeasePlaces | None = None,
     ) -> None:
         """Queues this step's report, merged with any unsent one."""
         step = self._local_step
         applied = self.known_global_steps
         newer = StepReport(
-            step, 1, num_tokens, loss, step_s, overhead_s, applied, data_lease_id, data_position
+            step,
+            1,
+            num_tokens,
+            loss,
+            step_s,
+            overhead_s,
+            applied,
+            data_lease_id,
+            data_position,
+            data_places,
         )
         self._report = merge_reports(self._report, newer)
 

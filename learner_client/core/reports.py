@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from decoupled_diloco.values.data_sources import (
+    LeasePlaces,
+)
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.openings import Opening
 
@@ -50,6 +53,7 @@ class StepReport:
         applied: global step of the version applied of each fragment, by index.
         data_lease_id: data lease in use after the newest step; 0 without one.
         data_position: the first untrained position in that lease.
+        data_places: the same for the named sources; None without any.
     """
 
     local_step: int
@@ -61,6 +65,7 @@ class StepReport:
     applied: tuple[int, ...]
     data_lease_id: int = 0
     data_position: int = 0
+    data_places: LeasePlaces | None = None
 
 
 def merge_reports(older: StepReport | None, newer: StepReport) -> StepReport:
@@ -82,4 +87,5 @@ def merge_reports(older: StepReport | None, newer: StepReport) -> StepReport:
         applied=newer.applied,
         data_lease_id=newer.data_lease_id,
         data_position=newer.data_position,
+        data_places=newer.data_places,
     )

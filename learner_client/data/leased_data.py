@@ -16,38 +16,38 @@ counted.
 
 from __future__ import annotations
 
-import functools
+import asyncio
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from typing import Final
+
+from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    DataSource,
+    describe_source,
+)
 from decoupled_diloco.values.versions import Incarnation
+from learner_client.data.lease_queue import LeaseQueue
+from learner_client.data.leased_sources import LeasedSources
 from learner_client.data.leases import Lease, LeaseProgress, SavedLeases
-from learner_client.data.order import SampleOrder
+from learner_client.data.mixture import Mixture
 from learner_client.data.order import epoch_order as epoch_order  # noqa: PLC0414 - a released path
 from learner_client.data.prefetching import Prefetch, calling_iterator
+from learner_client.private_names import Warn, log_warning
 
 Index = tuple[int, int]
 """The epoch, counted from 0, and a sample's index within it."""
 
-MAX_KEPT_LEASES: Final = 1024
-"""Maximum used-up leases to remember. A synchronizer never holds more unmerged ones."""
-
 _USUAL_LEASES: Final = 512
 
 _POLL_S: Final = 0.05
-_ENOUGH: Final = 2
-_MOST_AHEAD: Final = 256
-"""Limit on the leases in reserve. Every round record lists them."""
-_RESERVE_PER_SAMPLE: Final = 4
-"""The reserve grows with the samples used up, so that a short run reads the data in order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,24 +71,14 @@ class DataStatus:
     waits_for: str
 
 
-@dataclass(slots=True)
-class _Held:
-    """A lease with the positions up to which it has been handed out and trained."""
-
-    lease: Lease
-    handed_to: int
-    trained_to: int
-    is_lost: bool = False
-
-
-def check_length(length: int, leased: int) -> None:
-    """Raises ``CONFIG_CONFLICT`` unless a script's data has the length that the run leases."""
-    if length != leased:
-        theirs = f"{leased} samples" if leased else "endless data"
+def check_not_in_worker() -> None:
+    """Raises ``CONFIG_CONFLICT`` in a loader's worker, whose copy of the learner gets no leases."""
+    if get_worker_info() is not None:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
-            f"the run leases {theirs}, the data has {length}; give every learner the same data "
-            f"set, or serve a new run with data_length = {length}",
+            "leased samples cannot be drawn in a loader's worker; give the loader an indexed data "
+            "set and batch_sampler=FleetBatchSampler(...), and pack in its collate_fn, or set "
+            "num_workers=0",
         )
 
 
@@ -101,10 +91,11 @@ class LeasedData:
         is_over: returns True once the run is complete or the learner is leaving.
         failure: returns the error that ended this process's training, if any.
         on_wait: called with the reason when a wait starts, and with an empty string when it ends.
+        warn: raises a warning in the run.
 
     Attributes:
         on_want: called when another lease is needed.
-        on_hand_out: called with the (epoch, position) pairs that are handed out, in order.
+        on_hand_out: called with the unnamed source's (epoch, position) pairs that are handed out.
         has_failed: returns True if the script has raised an exception of its own.
         num_steps: the inner steps of this process.
         ignores_epochs: whether the script is known never to stop at the end of an epoch. Only then
@@ -119,6 +110,7 @@ class LeasedData:
         is_over: Callable[[], bool],
         failure: Callable[[], DilocoError | None],
         on_wait: Callable[[str], None],
+        warn: Warn = log_warning,
     ) -> None:
         self._lock = threading.Condition()
         self._is_over = is_over
@@ -130,22 +122,19 @@ class LeasedData:
         self.num_steps = 0
         self.ignores_epochs = False
         self.may_wait = True
-        self._length = 0
         self._settings = RunSettings()
         self._is_leased = False
         self._asked = 0
-        self._held: deque[_Held] = deque()
-        self._num_ahead = 0
+        self._per_step = 0
+        self._sources = LeasedSources(warn)
+        self._untrained: list[LeaseQueue] = []
+        """The queue of each sample that is handed out and not trained, oldest first."""
         self._prefetch: Prefetch | None = None
-        self._reserve: int | None = None  # None whenever the leases have changed
-        self._used: deque[Lease] = deque(maxlen=MAX_KEPT_LEASES)
         self._reason = "the first lease"
         self._waits_for = ""
         self._num_leases = self._num_samples = self._num_lost = self._num_waits = 0
         self._wait_s = 0.0
         self._waits_since: float | None = None
-        # Leases of two epochs may alternate.
-        self._order = functools.lru_cache(2)(SampleOrder)
 
     # -- called by the training loop -------------------------------------------------------------
 
@@ -153,14 +142,15 @@ class LeasedData:
         """Yields (epoch, index) until the run ends.
 
         Args:
-            length: the samples of the whole data set. A run without ``data_length`` records the
-                first one that a script declares. 0 accepts the run's, or else endless data.
-            shuffle_seed: shuffles each epoch in an order that depends only on this seed and the
-                epoch. Use the same seed on all learners. None keeps the original order.
+            length: the samples of the whole data set, by which the run tells it from others. 0
+                accepts the run's first data without a name, or else endless data.
+            shuffle_seed: shuffles each epoch in an order that depends only on a seed and the
+                epoch. The run records the first seed, and all learners follow that. None keeps the
+                original order.
 
         Raises:
-            UsageError: CONFIG_CONFLICT if the run does not lease its data, if its data has another
-                length, or if endless data is to be shuffled.
+            UsageError: CONFIG_CONFLICT if the run does not lease its data, in a loader's worker, or
+                if endless data is to be shuffled.
             DilocoError: the error that ended this learner's training.
         """
         while (batch := self.batch(1, length=length, shuffle_seed=shuffle_seed)) is not None:
@@ -173,6 +163,7 @@ class LeasedData:
         length: int = 0,
         shuffle_seed: int | None = None,
         give_up: Callable[[], bool] | None = None,
+        mixture: Mixture | None = None,
     ) -> list[Index] | None:
         """Returns exactly ``num_samples`` (epoch, index) pairs, or None once the run has ended.
 
@@ -183,6 +174,7 @@ class LeasedData:
             length: as for ``indices``.
             shuffle_seed: as for ``indices``.
             give_up: polled while waiting. If it returns True, this call returns None.
+            mixture: named sources to draw from, instead of ``length`` and ``shuffle_seed``.
 
         Raises:
             UsageError, DilocoError: as ``indices``.
@@ -190,15 +182,20 @@ class LeasedData:
         self._check()
         try:
             while not self._is_over():
-                taken = self.take(num_samples, length=length, shuffle_seed=shuffle_seed)
+                num_leases = self._num_leases
+                taken = self.take(
+                    num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture
+                )
                 if taken is not None:
                     return taken
                 if give_up is not None and give_up():
                     return None
+                if give_up is None and self._sources.has_named:
+                    self._check_may_block()
                 with self._lock:
                     if self._waits_since is None:
                         self._waits_since = time.monotonic()
-                    if not self._has(num_samples):
+                    if self._num_leases == num_leases:
                         self._lock.wait(_POLL_S)
             return None
         finally:
@@ -206,35 +203,46 @@ class LeasedData:
                 self._wait_s, self._waits_since = self._waited_s(), None
 
     def take(
-        self, num_samples: int, *, length: int = 0, shuffle_seed: int | None = None
+        self,
+        num_samples: int,
+        *,
+        length: int = 0,
+        shuffle_seed: int | None = None,
+        mixture: Mixture | None = None,
     ) -> list[Index] | None:
         """Like ``batch``, but returns None instead of waiting for more samples.
 
         Raises:
-            UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if the batch is so large
-                that one sync interval would need too many leases.
+            UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if a named source has
+                another length in the run, or one sync would pass over a source hundreds of times.
         """
         self._check()
         with self._lock:
-            self._declare(length, shuffle_seed)
-            self._check_size(num_samples)
+            drawn, offsets = self._plan(num_samples, length, shuffle_seed, mixture)
             self._follow_loader(calling_iterator())
-            self._asked = max(self._asked, num_samples)
-            if not self._has(num_samples):
-                began, self._waits_for = not self._waits_for, self._reason
-                self._num_waits += began
-                positions = None
-            else:
-                began, self._waits_for = bool(self._waits_for), ""
-                positions = self._hand_out(num_samples)
-            waits_for = self._waits_for
-        if began:
+            counts = Counter(drawn)
+            for queue, count in counts.items():
+                queue.per_batch = max(queue.per_batch, count)
+            is_ready = all(x.num_ahead >= n and not self._awaits_seed(x) for x, n in counts.items())
+            if is_ready and mixture is None:
+                self._sources.on_drawn_by_length(drawn[0])
+            positions = self._hand_out(drawn, counts) if is_ready else None
+            has_changed = is_ready == bool(self._waits_for)
+            self._num_waits += has_changed and not is_ready
+            waits_for = self._waits_for = "" if is_ready else self._reason
+        if has_changed:
             self._on_wait(waits_for)
         if self.wants:
             self.on_want()
         if positions is None:
             return None
-        return [(epoch, self._index(epoch, at, shuffle_seed)) for epoch, at in positions]
+        # An order may take seconds, so this must not hold the lock that heartbeats need.
+        is_shuffled = mixture is not None or shuffle_seed is not None
+        samples = {
+            x: x.shuffle(own, offsets[x]) if is_shuffled else iter(own)
+            for x, own in positions.items()
+        }
+        return [next(samples[queue]) for queue in drawn]
 
     @property
     def status(self) -> DataStatus:
@@ -255,6 +263,7 @@ class LeasedData:
         return self._wait_s + (0.0 if since is None else time.monotonic() - since)
 
     def _check(self) -> None:
+        check_not_in_worker()
         failure = self._failure()
         if failure is not None:
             raise failure
@@ -265,37 +274,64 @@ class LeasedData:
                 "start the synchronizer with data_mode = leases",
             )
 
-    def _declare(self, length: int, shuffle_seed: int | None) -> None:
-        """Takes the script's length until the run has stated one, and from then on checks it."""
-        if not 0 <= length <= MAX_COUNT:
-            raise UsageError(
-                Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
-            )
-        if not (self._length or self._num_leases or self._held):
-            self._length = length
-        if length:
-            check_length(length, self._length)
-        if shuffle_seed is not None and not self._length:
+    def _check_may_block(self) -> None:
+        if not self.may_wait and asyncio._get_running_loop() is not None:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                "endless data cannot be shuffled: pass the length of the data set in a new run, "
-                "or leave out shuffle_seed",
+                "a batch of these sources must wait for its leases, which would block the event "
+                "loop that fetches them; enter the learner by `with` instead of `async with`, or "
+                "draw the batches in a thread",
             )
 
-    def _check_size(self, num_samples: int) -> None:
+    def _plan(
+        self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
+    ) -> tuple[list[LeaseQueue], dict[LeaseQueue, int]]:
+        """Returns the queue of each sample of a batch, and the first index of each queue."""
+        if mixture is None:
+            queue = self._sources.find_by_length(length, shuffle_seed)
+            self._expect(num_samples, {queue: 1.0})
+            return [queue] * num_samples, {queue: 0}
+        queues = self._sources.find_named(mixture.sources)
+        self._expect(num_samples, dict(zip(queues, mixture.shares, strict=True)))
+        numbers = mixture.choose(sum(x.num_handed for x in queues), num_samples)
+        return [queues[i] for i in numbers], dict(zip(queues, mixture.offsets, strict=True))
+
+    def _expect(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
+        """Tells the queues what batches of this size take from them."""
+        self._check_size(num_samples, shares)
+        self._asked = max(self._asked, num_samples)
+        per_step = max(self._per_step, num_samples)
+        for queue, share in shares.items():
+            queue.share = share
+            queue.per_batch = share * self._asked
+            queue.per_step = share * per_step
+
+    def _check_size(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
+        if num_samples < 1:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT, f"cannot take {num_samples} samples; take at least 1"
+            )
         # A sample is merged about H steps after training, so at most 2H steps are unmerged.
-        lease_length = self._settings.data_lease_length
-        open_samples = _USUAL_LEASES * min(lease_length, self._length or lease_length)
-        most_samples = open_samples // (2 * self._settings.sync_interval)
-        if not 1 <= num_samples <= most_samples:
+        lease_length = 2 * self._settings.sync_interval * num_samples / _USUAL_LEASES
+        if not self._sources.are_served and lease_length > self._settings.data_lease_length:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
-                f"cannot take {num_samples} leased samples at once; the range is 1 to "
-                f"{most_samples}, to bound unmerged work: raise data_lease_length",
+                f"the synchronizer's leases are too short for {num_samples} samples at once; raise "
+                "data_lease_length, or upgrade it to 0.7.0 or later",
             )
+        for queue, share in shares.items():
+            if 0 < queue.length < share * lease_length:  # A lease ends with its epoch.
+                raise UsageError(
+                    Reason.CONFIG_CONFLICT,
+                    f"batches of {num_samples} would pass over the {queue.length} samples of "
+                    f"{describe_source(queue.name)} more than {_USUAL_LEASES // 2} times in each "
+                    "sync; use more data, or a lower batch size or weight",
+                )
 
-    def _has(self, num_samples: int) -> bool:
-        return self._num_ahead >= num_samples
+    def _awaits_seed(self, queue: LeaseQueue) -> bool:
+        """Whether leases came before the script stated a seed, which the run must yet confirm."""
+        is_open = bool(queue.own_seed) and not (queue.run_seed or queue.num_handed)
+        return is_open and self.may_wait and self._sources.are_served
 
     def _follow_loader(self, iterator: object | None) -> None:
         """Notes which loader takes samples now, if one does."""
@@ -308,35 +344,21 @@ class LeasedData:
 
     def _take_back(self, num_samples: int) -> None:
         """Lets the newest samples be handed out again, as far as they are untrained."""
-        for held in reversed(self._held):
-            count = min(held.handed_to - held.trained_to, num_samples)
-            held.handed_to -= count
-            num_samples -= count
-            if not held.is_lost:
-                self._num_ahead += count
+        first = max(len(self._untrained) - num_samples, 0)
+        for queue, count in Counter(self._untrained[first:]).items():
+            queue.take_back(count)
+        del self._untrained[first:]
 
-    def _hand_out(self, num_samples: int) -> list[Index]:
-        positions: list[Index] = []
-        for held in self._held:
-            if held.is_lost:
-                continue
-            stop = min(held.handed_to + num_samples - len(positions), held.lease.stop)
-            positions += [(held.lease.epoch, at) for at in range(held.handed_to, stop)]
-            held.handed_to = stop
-            if len(positions) == num_samples:
-                break
-        self._num_samples += num_samples
-        self._num_ahead -= num_samples
+    def _hand_out(
+        self, drawn: list[LeaseQueue], counts: Mapping[LeaseQueue, int]
+    ) -> dict[LeaseQueue, list[Index]]:
+        positions = {queue: queue.hand_out(count) for queue, count in counts.items()}
+        self._untrained += drawn
+        self._num_samples += len(drawn)
         if self._prefetch is not None:
-            self._prefetch.add(num_samples)
-        self.on_hand_out(positions)
+            self._prefetch.add(len(drawn))
+        self.on_hand_out(positions.get(self._sources.unnamed, []))
         return positions
-
-    def _index(self, epoch: int, position: int, shuffle_seed: int | None) -> int:
-        if shuffle_seed is None:
-            return position
-        # This may take seconds, so it must not hold the lock that heartbeats need.
-        return self._order(self._length, epoch=epoch, seed=shuffle_seed)[position]
 
     # -- called at the step boundary -------------------------------------------------------------
 
@@ -349,9 +371,9 @@ class LeasedData:
         with self._lock:
             is_lost = self._count(num_samples)
             self.num_steps += 1
-            while self._held and self._is_done(self._held[0]) and len(self._held) > 1:
-                self._used.append(self._held.popleft().lease)
-                self._reserve = None
+            num_sources = self._sources.count
+            for queue in self._sources.queues.values():
+                queue.retire(num_sources)
             return self._progress(is_lost)
 
     @property
@@ -361,29 +383,28 @@ class LeasedData:
             return self._progress(False)
 
     def _progress(self, is_lost: bool) -> LeaseProgress:
-        if not self._held or self._held[0].is_lost:
-            return LeaseProgress(is_lost=is_lost)
-        first = self._held[0]
+        places = {name: at for name, x in self._sources.queues.items() if (at := x.place)}
+        lease_id, position = places.pop(UNNAMED, (0, 0))
         return LeaseProgress(
-            lease_id=first.lease.lease_id, position=first.trained_to, is_lost=is_lost
+            lease_id=lease_id, position=position, is_lost=is_lost, named=places or None
         )
 
     def saved(self, incarnation: Incarnation) -> SavedLeases:
         """Returns the leases to store in a snapshot. Prefetched samples count as untrained."""
         with self._lock:
-            held = tuple((x.lease, x.trained_to) for x in self._held if not x.is_lost)
-            return SavedLeases(incarnation=incarnation, used=tuple(self._used), held=held)
+            queues = self._sources.queues.values()
+            named = {x.source: x.save(incarnation) for x in queues if x.name != UNNAMED}
+            return replace(self._sources.unnamed.save(incarnation), named=named)
 
     def restore(self, saved: SavedLeases) -> None:
         """Restores the leases of a snapshot. Call it before the learner joins."""
         with self._lock:
-            self._used.extend(saved.used)
-            self._held.extend(_Held(lease, to, to) for lease, to in saved.held)
-            self._num_ahead += sum(lease.stop - to for lease, to in saved.held)
-            self._reserve = None
+            self._sources.unnamed.restore(saved)
+            for source, own in saved.named.items():
+                self._sources.open(source).restore(own)
 
     def _count(self, num_samples: int | None) -> bool:
-        handed = sum(x.handed_to - x.trained_to for x in self._held)
+        handed = len(self._untrained)
         waiting = 0 if self._prefetch is None else self._prefetch.count_waiting()
         left = max(handed - waiting, 0) if num_samples is None else num_samples
         if not 0 <= left <= handed:
@@ -392,95 +413,111 @@ class LeasedData:
                 f"num_samples is {left}, but {handed} samples were handed out and not trained; "
                 "give the size of the batch of this step",
             )
+        if not left:
+            return False
+        self._per_step = left
         is_lost = False
-        for held in self._held:
-            step = min(held.handed_to - held.trained_to, left)
-            held.trained_to += step
-            left -= step
-            is_lost = is_lost or (held.is_lost and step > 0)
-        self._held = deque(x for x in self._held if not (x.is_lost and x.trained_to == x.handed_to))
+        for queue, count in Counter(self._untrained[:left]).items():
+            is_lost |= queue.count_trained(count)
+        del self._untrained[:left]
         return is_lost
-
-    def _is_done(self, held: _Held) -> bool:
-        return held.trained_to == held.lease.stop
 
     # -- called by the background thread ---------------------------------------------------------
 
-    def begin(self, settings: RunSettings) -> None:
-        """Applies the run's settings."""
+    def begin(self, settings: RunSettings, sources: Sequence[DataSource] | None = None) -> None:
+        """Applies the run's settings, and its sources if the leader's release records them."""
         with self._lock:
             self._settings = settings
             self._is_leased = settings.data_mode == "leases"
-            self._length = settings.data_length or self._length
+            self._sources.on_joined(sources, settings.data_length)
 
     @property
     def length(self) -> int:
-        """The samples per epoch, as the run or else the script states them; 0 if neither does."""
-        return self._length
+        """The unnamed source's samples per epoch; 0 until the run or the script states them."""
+        return self._sources.unnamed.length
 
     @property
     def wants(self) -> bool:
-        """Whether to fetch another lease: a second one, one for two batches, or the reserve."""
+        """Whether any source needs another lease."""
         with self._lock:
-            if self.may_wait and not (self._length or self._asked or self._held):
-                return False  # The first lease fixes the length, which the script may yet declare.
-            unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
-            is_enough = len(list(islice(unused, _ENOUGH))) == _ENOUGH
-            is_enough = is_enough and self._has(_ENOUGH * self._asked)
-            if self._reserve is None:
-                self._reserve = self._reserve_for_leases()
-            has_reserve = len(self._held) >= _MOST_AHEAD or self._has(self._reserve)
-            return self._is_leased and not (is_enough and has_reserve)
+            return any(self._find_wanting())
 
-    def _reserve_for_leases(self) -> int:
-        """Returns the number of samples to hold for an outage.
+    def _find_wanting(self) -> Iterator[LeaseQueue]:
+        sources = self._sources
+        num_sources = sources.count
+        if not self._is_leased:
+            return
+        for queue in sources.queues.values() if sources.are_served else [sources.unnamed]:
+            if queue.share or (queue.name == UNNAMED and self._leases_unasked()):
+                is_low = queue.runs_low(num_sources, ignores_epochs=self.ignores_epochs)
+                if is_low or self._awaits_seed(queue):
+                    yield queue
+            elif queue.name != UNNAMED and not queue.is_recorded:
+                yield queue  # A source of a later stage is recorded now, so that errors come early.
 
-        A script may stop at the end of an epoch, and would never reach a dead learner's samples if
-        they were queued behind those of the next. The reserve is therefore at most this learner's
-        usual share of what remains to be leased of the epoch. It depends only on what a snapshot
-        saves, so a restored fleet divides the data as before.
-        """
-        reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used)
-        if self.ignores_epochs or not self._length or not reserve:
-            return reserve
-        leases = self.claims
-        first = min(x.epoch * self._length + x.start for x in leases)
-        last = max(x.epoch * self._length + x.stop for x in leases)
-        num_own, num_remaining = sum(x.stop - x.start for x in leases), -last % self._length
-        return min(reserve, num_remaining * num_own // (last - first))
+    def _leases_unasked(self) -> bool:
+        """Whether to lease the unnamed source before the script has asked for it."""
+        # The first lease fixes the length, which the script may yet declare.
+        is_known = bool(self.length or self._sources.unnamed.is_recorded)
+        return not self.may_wait or (is_known and not self._sources.has_named)
+
+    def list_wishes(self) -> dict[DataSource, int]:
+        """Returns the sources that need another lease, each with the length to ask for."""
+        with self._lock:
+            count = self._sources.count
+            return {
+                x.source: x.choose_length(self._settings, count, ignores_epochs=self.ignores_epochs)
+                for x in self._find_wanting()
+            }
+
+    def on_requested(self) -> None:
+        """Notes that a request for leases is sent now."""
+        with self._lock:
+            for queue in self._sources.queues.values():
+                queue.on_requested()
 
     @property
     def claims(self) -> list[Lease]:
-        """The leases that may still have unmerged samples, in order."""
+        """The unnamed source's leases that may still have unmerged samples, in order."""
         with self._lock:
-            return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
+            return self._sources.unnamed.claims
 
-    def failed_on(self) -> list[Lease]:
+    def list_claims(self) -> dict[DataSource, list[Lease]]:
+        """Returns the `claims` of every source that has any."""
+        with self._lock:
+            return {x.source: own for x in self._sources.queues.values() if (own := x.claims)}
+
+    def failed_on(self) -> dict[DataSource, list[Lease]]:
         """Returns the samples that the script was given and did not train on, if it has failed."""
         with self._lock:
-            given = [x for x in self._held if not x.is_lost and x.trained_to < x.handed_to]
-            parts = [replace(x.lease, start=x.trained_to, stop=x.handed_to) for x in given]
-        return parts if parts and self.has_failed() else []
+            queues = self._sources.queues.values()
+            parts = {x.source: own for x in queues if (own := x.list_untrained())}
+        return parts if parts and self.has_failed() else {}
 
     def offer(self, lease: Lease, length: int | None = None) -> None:
-        """Adds a lease from the synchronizer, with the run's ``length`` if it has stated that.
+        """Adds a lease of the unnamed source, with the run's ``length`` if it has stated that.
 
         Raises:
             DilocoError: MALFORMED if the lease is invalid.
         """
+        length = self._settings.data_length if length is None else length
+        self.on_requested()  # A leader that answers like this does not size its leases.
+        self.on_granted({DataSource(UNNAMED, length): [lease]})
+
+    def on_granted(self, granted: Mapping[DataSource, Sequence[Lease]]) -> None:
+        """Takes the answer to a request: sources as the run has recorded them, with new leases.
+
+        Raises:
+            DilocoError: MALFORMED if a lease is invalid.
+        """
         with self._lock:
-            newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
-            if not newest < lease.lease_id or not lease.start < lease.stop:
-                raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
-            self._length = self._settings.data_length if length is None else length
-            if self._length and lease.stop > self._length:
-                raise DilocoError(
-                    Reason.MALFORMED, f"leased {lease} of data with {self._length} samples"
-                )
-            self._held.append(_Held(lease, lease.start, lease.start))
-            self._num_leases += 1
-            self._num_ahead += lease.stop - lease.start
-            self._reserve = None
+            for source, leases in granted.items():
+                queue = self._sources.queues[source.name]
+                queue.adopt(source)
+                queue.on_answered()
+                for lease in leases:
+                    queue.add(lease)
+                self._num_leases += len(leases)
             self._reason = "the next lease"
             self._lock.notify_all()
 
@@ -492,9 +529,4 @@ class LeasedData:
     def lost(self) -> None:
         """Marks all leases as reassigned. Training on their samples is discarded."""
         with self._lock:
-            self._num_lost += len([x for x in self._held if not x.is_lost])
-            self._used.clear()
-            self._num_ahead = self._reserve = 0
-            for held in self._held:
-                held.is_lost = True
-            self._held = deque(x for x in self._held if x.trained_to < x.handed_to)
+            self._num_lost += sum(x.lose_all() for x in self._sources.queues.values())

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
 
 import torch
 
+from decoupled_diloco.values.data_sources import (
+    DataSource,
+    LeasePlaces,
+)
 from decoupled_diloco.values.versions import Incarnation
 
 _USED: Final = -1
@@ -35,14 +40,16 @@ class LeaseProgress:
     """The position in the leased data at an inner-step boundary.
 
     Attributes:
-        lease_id: lease in use; 0 without one.
+        lease_id: lease in use of the unnamed source; 0 without one.
         position: the first untrained position in that lease.
         is_lost: True if the step trained on samples that have since been reassigned.
+        named: the places in the named sources; None without any.
     """
 
     lease_id: int = 0
     position: int = 0
     is_lost: bool = False
+    named: LeasePlaces | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,22 +60,31 @@ class SavedLeases:
         incarnation: the incarnation that holds the leases.
         used: fully trained leases that may still have unmerged samples.
         held: the others, each with the position up to which it is trained.
+        named: the same for each named source. The two above are of the unnamed one.
     """
 
     incarnation: Incarnation
     used: tuple[Lease, ...]
     held: tuple[tuple[Lease, int], ...]
+    named: Mapping[DataSource, SavedLeases] = field(default_factory=dict)
 
     def to_tensor(self) -> torch.Tensor:
-        """Encodes the leases as int64 rows. The first row holds the incarnation."""
+        """Encodes the unnamed source's leases as int64 rows. The first holds the incarnation."""
+        return torch.tensor(self._to_rows(), dtype=torch.int64, device="cpu")
+
+    def named_to_json(self) -> list[object]:
+        """Encodes each named source as its name, length, seed and rows."""
+        return [[x.name, x.length, x.seed, own._to_rows()] for x, own in self.named.items()]
+
+    def _to_rows(self) -> Sequence[Sequence[int]]:
         rows = [(self.incarnation.term, self.incarnation.number, 0, 0, 0)]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, _USED) for x in self.used]
         rows += [(x.lease_id, x.epoch, x.start, x.stop, to) for x, to in self.held]
-        return torch.tensor(rows, dtype=torch.int64, device="cpu")
+        return rows
 
 
-def saved_leases_from(rows: torch.Tensor) -> SavedLeases:
-    """Decodes the result of ``SavedLeases.to_tensor``.
+def saved_leases_from(rows: torch.Tensor, named: Sequence[Any] = ()) -> SavedLeases:
+    """Decodes the results of ``SavedLeases.to_tensor`` and ``named_to_json``.
 
     Raises:
         ValueError: the rows are invalid.
@@ -92,4 +108,12 @@ def saved_leases_from(rows: torch.Tensor) -> SavedLeases:
             raise ValueError(f"{lease} is trained to {trained_to}")
     if min(term, number) < 1:
         raise ValueError(f"leases of incarnation {term}.{number}")
-    return SavedLeases(incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held))
+    by_source = {
+        DataSource(str(name), int(length), str(seed)): saved_leases_from(
+            torch.tensor(own, device="cpu")
+        )
+        for name, length, seed, own in named
+    }
+    return SavedLeases(
+        incarnation=Incarnation(term, number), used=tuple(used), held=tuple(held), named=by_source
+    )

@@ -3,12 +3,14 @@
 A lease names positions in an epoch's order, so all learners of a run must use the same order,
 whatever their release. Releases up to 0.2.0 hold the result of ``torch.randperm`` in a list, at 48
 bytes per sample. `SampleOrder` gives the same order wherever that list takes up to 50 GB.
+Named sources have no such past, so their order takes constant time at any length.
 """
 
 from __future__ import annotations
 
 import functools
 import threading
+import zlib
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -17,6 +19,9 @@ import numpy.typing as npt
 import torch
 
 from decoupled_diloco.threads import Thread
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+)
 from learner_client.data.permutation import Permutation
 
 _MAX_TABLE: Final = 1 << 23
@@ -66,6 +71,18 @@ def epoch_order(length: int, *, epoch: int, seed: int) -> list[int]:
         return list(map(SampleOrder(length, epoch=epoch, seed=seed).__getitem__, range(length)))
     order: list[int] = _randperm(length, _seed_of(epoch, seed)).tolist()
     return order
+
+
+def make_order(name: str, length: int, seed: str, epoch: int) -> SampleOrder | Permutation:
+    """Returns the order of one epoch of a source, or of ``length`` samples out of it."""
+    if name == UNNAMED:
+        return SampleOrder(length, epoch=epoch, seed=int(seed))
+    return Permutation(length, int(seed), epoch, zlib.crc32(name.encode()))
+
+
+def is_slow_to_begin(length: int) -> bool:
+    """Whether even the first position of a `SampleOrder` takes time in proportion to its length."""
+    return _INSIDE_OUT_FROM <= length <= _MAX_RANDPERM
 
 
 def _seed_of(epoch: int, seed: int) -> int:

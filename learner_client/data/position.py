@@ -244,7 +244,7 @@ class DataPosition:
         joined = self.joined
         record = Record(
             [] if joined.is_leased else marks,
-            self.sources.counts,
+            self.sources.to_record(),
             self.trainer,
             joined.run_uid,
             joined.shard,

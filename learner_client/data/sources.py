@@ -10,13 +10,15 @@ import contextlib
 import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
 import torch
 from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
+from learner_client.data.named_counts import NamedCounts
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
 
@@ -24,6 +26,7 @@ _MAX_SOURCES: Final = 32
 _MAX_AHEAD_STEPS: Final = 2048
 """No loader prefetches the samples of this many steps."""
 _CHECKSUM_RANGE: Final = 1 << 32
+_MAX_DRAWN_NAMES: Final = 1 << 22
 _NUM_SLOTS: Final = 64
 _ITERATION: Final = _NUM_SLOTS
 _WORKER_PID: Final = _NUM_SLOTS + 1
@@ -53,6 +56,7 @@ class SourceMeter:
         num_ahead: samples that ``batches`` has given, but that this step does not train on.
         usual: the smaller amount of the last two steps.
         is_unobserved: whether the last step's amount was the declared one.
+        drawn_names: for a mixture, the source of each drawn sample that is not consumed yet.
     """
 
     def __init__(
@@ -68,6 +72,7 @@ class SourceMeter:
         self.locate = locate
         self.num_ahead = self.usual = 0
         self.is_unobserved = False
+        self.drawn_names: deque[str] = deque(maxlen=_MAX_DRAWN_NAMES)
         self._slots = torch.zeros(_COUNT + 1, dtype=torch.int64, device="cpu")
         """The draws of each worker, followed by the three values that the constants name."""
         if is_shared:
@@ -159,10 +164,12 @@ class SourceCounts:
 
     Attributes:
         counts: as of the last inner step, with the most recently read source last.
+        named: the counts of the sources within mixtures.
     """
 
     def __init__(self, warn: Warn) -> None:
         self.counts: list[SourceCount] = []
+        self.named = NamedCounts(warn)
         self._warn = warn
         self._unrecorded_steps = 0
         self._is_first_step = True
@@ -178,7 +185,12 @@ class SourceCounts:
             unrecorded_steps: earlier steps of which no counts exist, as after release 0.4.0. Each
                 is taken to have consumed the declared amount from the script's present sources.
         """
-        self.counts, self._unrecorded_steps = counts, unrecorded_steps
+        self.counts = self.named.load(counts)
+        self._unrecorded_steps = unrecorded_steps
+
+    def to_record(self) -> list[SourceCount]:
+        """Returns the counts that `load` takes."""
+        return [*self.named.counts.values(), *self.counts]
 
     def samples_before(self, meter: SourceMeter, num_shares: int) -> int:
         """Returns the samples of this rank's share of a source that the steps so far consumed."""
@@ -201,7 +213,8 @@ class SourceCounts:
         # Several objects of one source all begin at its count, so only the furthest one adds to it.
         for amount, meter, num_shares in sorted(steps, key=lambda x: -x[0]):
             if (amount or self._unrecorded_steps) and not any(_is_of(x, meter) for x in new):
-                self._check(meter, num_shares, left)
+                # A new mixture continues the named sources of an earlier one.
+                self._check(meter, num_shares, [] if meter.drawn_names else left)
                 count = self.samples_before(meter, num_shares) + amount
                 new.append(SourceCount(meter.name, meter.contents, num_shares, count, meter.usual))
                 self.counts = [x for x in self.counts if not _is_of(x, meter)]
@@ -210,6 +223,17 @@ class SourceCounts:
         for _, meter, num_shares in steps:
             meter.publish(self.samples_before(meter, num_shares))
         self._opened.clear()
+        self._count_named(steps)
+
+    def _count_named(self, steps: Sequence[tuple[int, SourceMeter, int]]) -> None:
+        """Divides what the step has consumed from mixtures among their sources."""
+        amounts: Counter[str] = Counter()
+        num_shares = 1
+        for amount, meter, own_shares in steps:
+            if names := meter.drawn_names:
+                amounts |= Counter(names.popleft() for _ in range(min(amount, len(names))))
+                num_shares = own_shares
+        self.named.on_step(amounts, num_shares)
 
     def _own_meters(self) -> list[tuple[SourceMeter, int]]:
         with _METERS_LOCK:

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sized
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 
 from decoupled_diloco.errors import Reason, UsageError
 from learner_client import Island, Learner
-from learner_client.data.leased_data import check_length
-from learner_client.data.order import SampleOrder
+from learner_client.data.leased_sources import check_length
+from learner_client.data.mixture import Mixture
+from learner_client.data.order import SampleOrder, make_order
 from learner_client.data.prefetching import check_support
 from learner_client.data.sources import SourceMeter
 from learner_client.integrations.callback import LearnerCallback
@@ -34,17 +36,25 @@ class FleetBatchSampler(Sampler[list[int]]):
     consumed from samplers with this length and seed. Leased data ends with the run and has no
     position to save, because the synchronizer leases unmerged samples again.
 
+    For a mixture, give it named sources. Its indices then fit ``ConcatDataset(sources.values())``.
+    Each source has its own order and epochs, and continues under its name in any later sampler.
+
     Args:
         learner: the learner or island. It must have joined before the first batch.
-        length: number of samples in the whole data set. A run with leases records it.
+        length: number of samples in the whole data set. Or up to 1,024 sources, as a mapping from
+            each name to a data set or its length.
         batch_size: samples per batch on this rank.
         batches_per_step: batches per inner step. It counts for steps that cannot be observed, as
             when another thread reads the sampler. Leases ignore it.
-        seed: shuffle seed. It must be the same for all learners.
+        seed: shuffle seed. With leases or names, the first one that the run records counts.
+        weights: the sources' shares of the samples by name, or a function that returns them for
+            the learner's ``progress``. They need not add up to 1, and a missing name has 0. By
+            default they are the sources' lengths.
 
     Raises:
-        UsageError: ``CONFIG_INVALID`` for a size below 1. At the first batch, ``CONFIG_CONFLICT``
-            if ``length`` differs from that of the run's leases, or leaves a shard empty.
+        UsageError: ``CONFIG_INVALID`` for a size below 1, or a bad name or weight. At a batch,
+            ``CONFIG_CONFLICT`` if a named source has another length in the run, if a shard is
+            empty, or if a loader's worker draws leased samples.
     """
 
     follows_local_step = True
@@ -52,12 +62,30 @@ class FleetBatchSampler(Sampler[list[int]]):
     def __init__(
         self,
         learner: Learner | Island,
-        length: int,
+        length: int | Mapping[str, int | Sized],
         batch_size: int,
         *,
         batches_per_step: int = 1,
         seed: int = 0,
+        weights: Mapping[str, float] | Callable[[float], Mapping[str, float]] | None = None,
     ) -> None:
+        self._mixture: Mixture | None = None
+        self._weights = weights
+        contents = 0
+        if isinstance(length, Mapping):
+            self._mixture = Mixture(length, seed)
+            if weights is not None and not callable(weights):
+                self._mixture.set_weights(weights)
+            name = f"FleetBatchSampler of {len(length)} sources"
+            contents = zlib.crc32(" ".join(sorted(length)).encode())
+            length = sum(source.length for source in self._mixture.sources)
+        elif weights is None:
+            name = f"FleetBatchSampler of {length} with seed {seed}"
+        else:
+            raise UsageError(
+                Reason.CONFIG_INVALID,
+                'weights need named sources; give {"web": web, "code": code} instead of a length',
+            )
         if min(length, batch_size, batches_per_step) < 1:
             raise UsageError(
                 Reason.CONFIG_INVALID,
@@ -70,15 +98,22 @@ class FleetBatchSampler(Sampler[list[int]]):
         self._samples_per_item = batch_size
         self._seed = seed
         self._position: int | None = None
+        self._named_positions: dict[str, int] = {}
+        self._is_loaded = False
         self._meter = SourceMeter(
-            f"FleetBatchSampler of {length} with seed {seed}",
+            name,
             batch_size * batches_per_step,
             functools.partial(counts_of, learner),
+            contents=contents,
         )
 
     def __iter__(self) -> Iterator[list[int]]:
-        is_leased = self._learner.settings.data_mode == "leases"
-        yield from self._leased() if is_leased else self._sharded()
+        if self._learner.settings.data_mode == "leases":
+            yield from self._leased()
+        elif self._mixture is None:
+            yield from self._sharded()
+        else:
+            yield from self._mix_shards(self._mixture)
 
     def state_dict(self) -> dict[str, int | None]:
         """Returns the number of samples taken from the shard, or None with leased data.
@@ -86,18 +121,63 @@ class FleetBatchSampler(Sampler[list[int]]):
         Without this method, torchdata would resume by drawing and dropping batches. Leased samples
         would then count as trained although they were not.
         """
-        return {"position": self._position}
+        named = {f"position of {name}": at for name, at in self._named_positions.items()}
+        return {"position": self._position, **named}
 
     def load_state_dict(self, state: Mapping[str, int | None]) -> None:
         """Resumes from the position that `state_dict` returned."""
         self._position = state["position"]
+        names = [] if self._mixture is None else [x.name for x in self._mixture.sources]
+        self._named_positions = {
+            x: at for x in names if (at := state.get(f"position of {x}")) is not None
+        }
+        self._is_loaded = True
+
+    def _follow_progress(self) -> None:
+        if self._mixture is not None and callable(self._weights):
+            self._mixture.set_weights(self._weights(self._learner.progress))
 
     def _leased(self) -> Iterator[list[int]]:
-        check_data_length(self._learner, self._length)
         check_support(self._learner._script.warn)
-        data = self._learner.data
-        while batch := data.batch(self._batch_size, length=self._length, shuffle_seed=self._seed):
+        while True:
+            self._follow_progress()
+            batch = self._learner.data.batch(
+                self._batch_size,
+                length=self._length,
+                shuffle_seed=self._seed,
+                mixture=self._mixture,
+            )
+            if batch is None:
+                return
             yield [index for _, index in batch]
+
+    def _mix_shards(self, mixture: Mixture) -> Iterator[list[int]]:
+        counts, num_shares = counts_of(self._learner)
+        sources = counts.named.declare(mixture.sources)
+        shortest = min(sources, key=lambda source: source.length)
+        positions = self._named_positions
+        for name in (source.name for source in sources):
+            if not (self._is_loaded and name in positions):  # Another sampler may have read on.
+                consumed = counts.named.count_consumed(name, num_shares)
+                positions[name] = max(positions.get(name, 0), consumed)
+        self._is_loaded = False
+        order = functools.lru_cache(maxsize=2 * len(sources))(make_order)
+        while True:
+            place = place_of(self._learner, self._meter)
+            check_enough(shortest.length, f"samples of {shortest.name!r}", place)
+            self._follow_progress()
+            batch = []
+            for number in mixture.choose(sum(positions.values()), self._batch_size):
+                source = sources[number]
+                own = range(place.shard, source.length, place.num_shards)
+                epoch, at = divmod(positions[source.name], len(own))
+                positions[source.name] += 1
+                index = own[order(source.name, len(own), source.seed, epoch)[at]]
+                batch.append(mixture.offsets[number] + index)
+                self._meter.drawn_names.append(source.name)
+            self._meter.on_drawn(self._batch_size)
+            self._learner.record_epochs(sum(positions.values()) * place.num_shards / self._length)
+            yield batch
 
     def _sharded(self) -> Iterator[list[int]]:
         order = functools.lru_cache(maxsize=1)(SampleOrder)

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.data.leased_data import Index, LeasedData
+from learner_client.data.leased_data import Index, LeasedData, check_not_in_worker
+from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import Batches
 from learner_client.island.ranks import Ranks
 
@@ -40,18 +41,25 @@ class IslandData:
         self._has_failed = False
 
     def batch(
-        self, num_samples: int, *, length: int = 0, shuffle_seed: int | None = None
+        self,
+        num_samples: int,
+        *,
+        length: int = 0,
+        shuffle_seed: int | None = None,
+        mixture: Mixture | None = None,
     ) -> list[Index] | None:
         """Returns this rank's next ``num_samples`` samples, or None on all ranks after the run.
 
-        Ranks may ask for different numbers. See ``LeasedData.batch`` for arguments and errors.
+        Ranks may ask for different numbers. For the other arguments, those of rank 0 count; see
+        ``LeasedData.batch`` for them and for the errors.
         """
+        check_not_in_worker()
         sizes = self._ranks.reduce("data.batch", int(num_samples), list)
         if min(sizes) < 0:
             raise UsageError(Reason.CONFIG_INVALID, f"num_samples by rank is {sizes}; at least 0")
         sizes = [max(sizes[rank] for rank in batch) for batch in self._batches]
         samples = self._ranks.on_root(
-            lambda: self._take(sum(sizes), length, shuffle_seed), may_wait=True
+            lambda: self._take(sum(sizes), length, shuffle_seed, mixture), may_wait=True
         )
         if samples is None:
             self._on_end()
@@ -71,8 +79,10 @@ class IslandData:
         with contextlib.suppress(OSError):
             self._failures.send(True)
 
-    def _take(self, num_samples: int, length: int, shuffle_seed: int | None) -> list[Index] | None:
+    def _take(
+        self, num_samples: int, length: int, shuffle_seed: int | None, mixture: Mixture | None
+    ) -> list[Index] | None:
         leased = self._leased()
         leased.ignores_epochs = self.ignores_epochs
         leased.has_failed = lambda: self._has_failed or self._failures.has_unread()
-        return leased.batch(num_samples, length=length, shuffle_seed=shuffle_seed)
+        return leased.batch(num_samples, length=length, shuffle_seed=shuffle_seed, mixture=mixture)

@@ -108,6 +108,7 @@ class Exchange:
             is_over=self._is_over,
             failure=lambda: self.failure,
             on_wait=self._waits_for_data,
+            warn=self.warn,
         )
         self.data.on_hand_out = self.trace.handed_out
         self._may_train: Callable[[], bool] = lambda: True
@@ -219,7 +220,7 @@ class Exchange:
     def on_joined(self, grant: Grant) -> None:
         """Records a successful join."""
         self.snapshots.joined(grant.term, grant.snapshot)
-        self.data.begin(grant.settings)
+        self.data.begin(grant.settings, grant.sources)
         with self._lock:
             if self.grant is None:  # A saved state may be so new that it gets no update.
                 self._num_tokens = grant.num_tokens
@@ -473,6 +474,7 @@ class Exchange:
                 overhead_s=overhead_s,
                 data_lease_id=progress.lease_id,
                 data_position=progress.position,
+                data_places=progress.named,
             )
 
     # -- leased data -----------------------------------------------------------------------

@@ -6,6 +6,9 @@ from dataclasses import dataclass, field
 
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.data_sources import (
+    DataSource,
+)
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
 from learner_client.core.reports import LoaderNotes
@@ -52,6 +55,7 @@ class Grant:
         loaders: the position of its data shard.
         is_branch: whether the run began at a snapshot of another.
         branch_point: the global step and the tokens at which it branched from its parent, or 0.
+        sources: the run's data sources; None from a leader before release 0.7.0.
     """
 
     incarnation: Incarnation
@@ -72,3 +76,4 @@ class Grant:
     branch_point: tuple[int, int] = (0, 0)
     loaders: LoaderNotes | None = None
     is_branch: bool = False
+    sources: tuple[DataSource, ...] | None = None

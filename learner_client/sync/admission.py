@@ -7,6 +7,7 @@ from dataclasses import replace
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.protocol import answered, ours
+from decoupled_diloco.rpc.data_sources import source_from
 from decoupled_diloco.rpc.frozen import frozen_to
 from decoupled_diloco.rpc.settings_proto import settings_from_proto
 from decoupled_diloco.rpc.wire import (
@@ -29,6 +30,10 @@ from learner_client.core.prefixes import NO_PREFIXES, layout_matching, prefixes_
 from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
+from learner_client.sync.lease_messages import (
+    source_leases_to,
+    unnamed_leases_to,
+)
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport
@@ -156,7 +161,7 @@ class Admission:
         )
         # Only a new run reads the description, which may have megabytes of a tokenizer.
         has_merged = before is not None and any(x.global_step for x in held.values())
-        claims = link.exchange.data.claims
+        claims = link.exchange.data.list_claims()
         snapshot, previous = "", None if before is None else before.incarnation
         saved = self._saved
         if before is None and saved is not None and claims:
@@ -187,12 +192,9 @@ class Admission:
                 if name != DETECTED_ADDED_TOKENS
             },
             added_tokens=link.identity.fingerprints.get(DETECTED_ADDED_TOKENS, ""),
-            leases=[
-                synchronizer_pb2.DataLease(
-                    lease_id=x.lease_id, epoch=x.epoch, start=x.start, stop=x.stop
-                )
-                for x in claims
-            ],
+            leases=unnamed_leases_to(claims),
+            source_leases=source_leases_to(claims),
+            knows_sources=True,
             data_length=link.exchange.data.length,
             snapshot=snapshot,
             shard=None if before is None else before.shard,
@@ -289,6 +291,7 @@ def _read_grant(response: synchronizer_pb2.JoinResponse) -> Grant:
         shard_addresses=tuple(response.shard_addresses),
         max_parts=response.max_parts,
         accepts_warnings=response.accepts_warnings,
+        sources=tuple(map(source_from, response.sources)) if response.knows_sources else None,
         origin=_origin_from(response.origin),
         branch_point=(response.origin.branch_step, response.origin.branch_tokens),
         loaders=notes_from(response.loaders),

@@ -6,12 +6,15 @@ import asyncio
 from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.rpc.wire import incarnation_to
+from decoupled_diloco.rpc.data_sources import source_to
+from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
-from decoupled_diloco.values.versions import Incarnation
 from learner_client.core.retry import Backoff
-from learner_client.data.leases import Lease
 from learner_client.state.grants import Grant
+from learner_client.sync.lease_messages import (
+    lease_from,
+    source_leases_from,
+)
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
@@ -19,7 +22,7 @@ _FULL_S: Final = 1.0
 
 
 class Leaser:
-    """Prefetches one data lease beyond the one in use.
+    """Fetches leases with one request at a time, which covers all sources that need one.
 
     Args:
         link: the learner's connection and shared state.
@@ -30,7 +33,7 @@ class Leaser:
 
     def __init__(self, link: LearnerLink) -> None:
         self._link = link
-        self._request: tuple[Incarnation, str] | None = None
+        self._request: synchronizer_pb2.LeaseDataRequest | None = None
         self.wanted = asyncio.Event()
 
     async def run(self, grant: Grant) -> None:
@@ -39,45 +42,73 @@ class Leaser:
         Raises:
             DilocoError: an error that retrying the request cannot fix.
         """
-        data = self._link.exchange.data
+        if self._request is not None and self._request.incarnation != incarnation_to(
+            grant.incarnation
+        ):
+            self._request = None
         while grant.settings.data_mode == "leases":
             self.wanted.clear()
-            while data.wants:
-                data.offer(*await self._fetch(grant))
+            # An unanswered request is repeated unchanged. The leader takes any lease that this
+            # learner passes over for trained, so none may go missing.
+            while request := self._request or self._make_request(grant):
+                self._request = request
+                response = await self._send(request)
                 self._request = None
+                if not self._accept(request, response):
+                    self._link.exchange.data.waits(
+                        "a step report; this learner holds too many leases"
+                    )
+                    await self._link.runtime.sleep(_FULL_S)
             await self.wanted.wait()
 
-    async def _fetch(self, grant: Grant) -> tuple[Lease, int | None]:
-        """Fetches the next lease and the data's length. A retry returns the same lease."""
-        runtime, backoff = self._link.runtime, Backoff(most_s=1.0)
+    def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
+        data = self._link.exchange.data
+        if not (wishes := data.list_wishes()):
+            return None
+        return synchronizer_pb2.LeaseDataRequest(
+            learner_id=self._link.identity.learner_id,
+            incarnation=incarnation_to(grant.incarnation),
+            request_id=f"{self._link.runtime.rng.getrandbits(128):032x}",
+            clock=self._link.clock(),
+            data_length=data.length,
+            wishes=[
+                synchronizer_pb2.LeaseWish(source=source_to(source), num_samples=num_samples)
+                for source, num_samples in wishes.items()
+            ],
+        )
+
+    async def _send(
+        self, request: synchronizer_pb2.LeaseDataRequest
+    ) -> synchronizer_pb2.LeaseDataResponse:
+        runtime = self._link.runtime
+        backoff = Backoff(most_s=1.0)
         while True:
+            self._link.exchange.data.on_requested()
             try:
-                response = await self._link.transport.lease_data(self._message(grant))
+                return await self._link.transport.lease_data(request)
             except DilocoError as error:
                 if error.reason not in _RETRIED:
                     raise
                 self._link.exchange.data.waits(f"the synchronizer, {error.reason}: {error.message}")
                 await runtime.sleep(backoff.failed(runtime.rng.random()))
-                continue
-            if response.stop > response.start:
-                lease = Lease(
-                    lease_id=response.lease_id,
-                    epoch=response.epoch,
-                    start=response.start,
-                    stop=response.stop,
-                )
-                return lease, response.data_length if response.HasField("data_length") else None
-            self._link.exchange.data.waits("a step report; this learner holds too many leases")
-            await runtime.sleep(_FULL_S)
 
-    def _message(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest:
-        if self._request is None or self._request[0] != grant.incarnation:
-            request_id = f"{self._link.runtime.rng.getrandbits(128):032x}"
-            self._request = (grant.incarnation, request_id)
-        return synchronizer_pb2.LeaseDataRequest(
-            learner_id=self._link.identity.learner_id,
-            incarnation=incarnation_to(grant.incarnation),
-            request_id=self._request[1],
-            clock=self._link.clock(),
-            data_length=self._link.exchange.data.length,
-        )
+    def _accept(
+        self,
+        request: synchronizer_pb2.LeaseDataRequest,
+        response: synchronizer_pb2.LeaseDataResponse,
+    ) -> bool:
+        """Takes a response. Returns whether it has a lease, or corrects a declared source."""
+        data = self._link.exchange.data
+        if response.granted:
+            asked = [x.source for x in request.wishes]
+            recorded = [x.source for x in response.granted]
+            if [x.name for x in asked] != [x.name for x in recorded]:
+                raise malformed("received leases of other data sources than those asked for")
+            data.on_granted(source_leases_from(response.granted))
+            return any(x.leases for x in response.granted) or asked != recorded
+        if has_lease := response.stop > response.start:  # The leader is older than release 0.7.0.
+            data.offer(
+                lease_from(response),
+                response.data_length if response.HasField("data_length") else None,
+            )
+        return has_lease

@@ -9,6 +9,9 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import Signals, StepReport
 from learner_client.state.exchange import Exchange
 from learner_client.sync.carrier import AnyCarrier
+from learner_client.sync.lease_messages import (
+    places_to,
+)
 from learner_client.sync.routes import Routes
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime
@@ -79,6 +82,7 @@ class LearnerLink:
             overhead_seconds=report.overhead_s,
             data_lease_id=report.data_lease_id,
             data_position=report.data_position,
+            data_places=places_to(report.data_places),
             trace=self.exchange.trace.to_send(),
             signals=_signals_message(self.exchange.signals),
         )

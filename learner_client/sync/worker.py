@@ -12,7 +12,6 @@ import logging
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
-from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
 
@@ -34,6 +33,10 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.guesses import Guesses
 from learner_client.sync.lease_client import Leaser
+from learner_client.sync.lease_messages import (
+    source_leases_to,
+    unnamed_leases_to,
+)
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher
@@ -473,12 +476,14 @@ class Worker:
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._exchange.data
+            failed_on = data.failed_on()
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),
                 reason=self._stop_reason,
                 clock=link.clock(),
-                failed_on=[synchronizer_pb2.DataLease(**asdict(x)) for x in data.failed_on()],
+                failed_on=unnamed_leases_to(failed_on),
+                failed_on_sources=source_leases_to(failed_on),
                 failed_after_steps=data.num_steps,
                 warnings=self._take_warnings(),
             )

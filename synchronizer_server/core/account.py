@@ -139,7 +139,7 @@ class Account:
         is_rejoin = event.previous is not None and event.previous.term >= self._restored_term
         own.continues = is_rejoin and (own.has_reported or own.continues)
         own.has_reported = False
-        if not (event.claims and rules.returns_discarded_data):
+        if not ((event.claims or event.sources) and rules.returns_discarded_data):
             own.coverage, own.marks = Coverage(), ()
             own.covered_since = event.incarnation
 

@@ -10,9 +10,18 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    LeasePlaces,
+)
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import DataLease, DataRange
+from synchronizer_server.core.data.records import (
+    DataLease,
+    DataRange,
+    LeaseWish,
+    SourceClaims,
+)
 
 WAIT_FOR_ROOM: Final = "staging room"
 WAIT_FOR_VALIDATION: Final = "validation"
@@ -66,6 +75,7 @@ class LearnerJoined(Event):
         protocol: the protocol version negotiated with it.
         site: the datacenter that it states to be in; empty if it states none.
         data_length: the samples per epoch that its claims belong to; 0 if it states none.
+        sources: its claims in every source, which replace ``claims`` since release 0.7.0.
     """
 
     learner_id: str
@@ -77,6 +87,7 @@ class LearnerJoined(Event):
     previous: Incarnation | None = None
     claims: tuple[DataLease, ...] = ()
     data_length: int = 0
+    sources: tuple[SourceClaims, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,6 +148,7 @@ class StepReported(Event):
         loss: training loss in nats per token, if reported.
         data_lease_id: data lease in use; 0 without one.
         data_position: first untrained position in that lease.
+        data_places: the same for the named sources, if it has any.
     """
 
     learner_id: str
@@ -148,6 +160,7 @@ class StepReported(Event):
     loss: float | None = None
     data_lease_id: int = 0
     data_position: int = 0
+    data_places: LeasePlaces | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,12 +181,14 @@ class DataRequested(Event):
 
     Attributes:
         data_length: the samples per epoch that its script declares; 0 for endless data.
+        wishes: since release 0.7.0, the leases that it asks for. Each gets one `GrantData`.
     """
 
     learner_id: str
     incarnation: Incarnation
     request_id: str
     data_length: int = 0
+    wishes: tuple[LeaseWish, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -184,6 +199,7 @@ class DataFailed(Event):
     incarnation: Incarnation
     ranges: tuple[DataRange, ...]
     num_steps: int
+    source: str = UNNAMED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,14 +3,14 @@
 A record fully describes the run after a round: the version vector, the contributors, and the
 counters, shards and data leases that a restart needs. It holds no tensors and no file names.
 
-The JSON form follows the fields, so a change to them needs a new `RECORD_FORMAT`. It is strict:
-every key must be present, no other key is allowed, and types must match exactly. Records are
-validated as untrusted input when read.
+The JSON form follows the fields. It is strict: every key must be present, no other key is allowed,
+and types must match exactly. Records are validated as untrusted input when read. New data belongs
+in `Extensions`, the one object in which readers accept and preserve unknown keys.
 
-Earlier releases must read these records, and they refuse unknown keys. The figures of ``accounts``
-are therefore stored in ``tokens_processed_by_learner``, under names such as ``"learner-0
-discarded"``. No learner id has a space, so those releases copy such entries and never look them up.
-Release 0.5.0 adds up the entries that it does not know, so the ``marks`` are spelled out in a name
+Releases up to 0.6.0 read only format 3, which lacks that object. A run that they could continue is
+still written in it, with the newer data in ``tokens_processed_by_learner``, under names such as
+``"learner-0 discarded"``. No learner id has a space, so those releases never look such entries up.
+Release 0.5.0 adds up the entries that it does not know, so other values are spelled out in a name
 whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``.
 """
 
@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord, MarkRecord, check_data
+from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.strict_json import (
     canonical_json,
     check_format,
@@ -34,13 +35,15 @@ from synchronizer_server.core.strict_json import (
     take,
 )
 
-RECORD_FORMAT: Final = 3
-"""Version of the JSON form; any other number is refused.
+RECORD_FORMAT: Final = 4
+"""The newest version of the JSON form, which has ``accounts`` and ``extensions`` as keys."""
 
-It is tied to the protocol version. Fleets are upgraded one process at a time, so the previous
-version must be able to read what this one writes.
-"""
+COMPATIBLE_FORMAT: Final = 3
+"""The version that every release reads, so that a fleet can be upgraded one process at a time."""
 
+_EXTENSIONS_ENTRY: Final = "run extensions "
+_IN_ENTRIES: Final = "record.tokens_processed_by_learner"
+_MARK_TEXT: Final = "{local_step},{lease_id},{position},{has_reached:d}"
 _MARK: Final = re.compile(r"(?:[0-9]{1,19},){3}[01]")
 
 
@@ -134,6 +137,7 @@ class RoundRecord:
         rolled_back: the operator's reason if this round is a rollback, otherwise empty.
         drains: learners that operators asked to leave, and that have not joined again since.
         accounts: by learner id; empty in a record of release 0.4.0 or earlier.
+        extensions: the named data sources, and whatever later releases add.
     """
 
     run_id: str
@@ -157,16 +161,18 @@ class RoundRecord:
     rolled_back: str = ""
     drains: tuple[DrainRecord, ...] = ()
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
+    extensions: Extensions = field(default_factory=Extensions)
+
+    @property
+    def has_leased(self) -> bool:
+        """Whether the run has leased any data."""
+        return bool(self.data.num_issued or self.extensions.sources)
 
     def to_dict(self) -> dict[str, object]:
-        """Returns the record as JSON values (digests as hex)."""
+        """Returns the record as JSON values (digests as hex), in the oldest format that fits."""
         fields = form_of(RoundRecord).write(self)
-        entries = fields["tokens_processed_by_learner"]
-        for learner_id, figures in fields.pop("accounts").items():
-            if marks := [",".join(f"{x:d}" for x in row.values()) for row in figures.pop("marks")]:
-                entries[" ".join([learner_id, "marks", *marks])] = 0
-            for name, number in figures.items():
-                entries[f"{learner_id} {name}"] = number
+        if self.extensions.are_dispensable:
+            return {"format": COMPATIBLE_FORMAT, **_to_compatible(fields)}
         return {"format": RECORD_FORMAT, **fields}
 
     @classmethod
@@ -178,10 +184,12 @@ class RoundRecord:
                 wrong, or the parts contradict each other; ``STORE_TOO_NEW``.
         """
         fields = dict(expect(value, dict, "an object", "record"))
-        check_format(take(fields, "format", form_of(int), "record"), RECORD_FORMAT, "record.format")
-        if "accounts" in fields:
-            raise corrupt("record", "unknown key 'accounts'")
-        record = _with_accounts(form_of(RoundRecord).read({**fields, "accounts": {}}, "record"))
+        found = take(fields, "format", form_of(int), "record")
+        if found == COMPATIBLE_FORMAT:
+            record = _from_compatible(fields)
+        else:
+            check_format(found, RECORD_FORMAT, "record.format")
+            record = form_of(RoundRecord).read(fields, "record")
         _check_consistent(record)
         return record
 
@@ -199,26 +207,49 @@ class RoundRecord:
         return cls.from_dict(strict_json(text, "record"))
 
 
-def _with_accounts(record: RoundRecord) -> RoundRecord:
-    """Moves the figures of the accounts out of the map in which they are stored."""
+def _to_compatible(fields: dict[str, Any]) -> dict[str, Any]:
+    """Moves the accounts and the extensions into the map in which format 3 stores them."""
+    entries = fields["tokens_processed_by_learner"]
+    for learner_id, figures in fields.pop("accounts").items():
+        if marks := [_MARK_TEXT.format_map(mark) for mark in figures.pop("marks")]:
+            entries[" ".join([learner_id, "marks", *marks])] = 0
+        for name, number in figures.items():
+            entries[f"{learner_id} {name}"] = number
+    if extensions := fields.pop("extensions"):
+        entries[_EXTENSIONS_ENTRY + canonical_json(extensions)] = 0
+    return fields
+
+
+def _from_compatible(fields: dict[str, object]) -> RoundRecord:
+    """Reads what `_to_compatible` returned."""
+    newer: dict[str, object] = {"accounts": {}, "extensions": {}}
+    if unknown := fields.keys() & newer.keys():
+        raise corrupt("record", f"unknown key {min(unknown)!r}")
+    record: RoundRecord = form_of(RoundRecord).read(fields | newer, "record")
+    extensions = record.extensions
     processed: dict[str, int] = {}
     figures: dict[str, dict[str, Any]] = {}
     for key, number in record.tokens_processed_by_learner.items():
         learner_id, _, name = key.partition(" ")
         kind, *marks = name.split(" ")
-        if kind == "marks":
+        if key.startswith(_EXTENSIONS_ENTRY):
+            text = key.removeprefix(_EXTENSIONS_ENTRY)
+            extensions = Extensions.read_json(strict_json(text, _IN_ENTRIES), _IN_ENTRIES)
+        elif kind == "marks":
             figures.setdefault(learner_id, {})[kind] = tuple(map(_mark_from, marks))
         elif name in AccountRecord._fields:
             figures.setdefault(learner_id, {})[name] = number
         else:
             processed[key] = number
     accounts = {learner_id: AccountRecord(**own) for learner_id, own in figures.items()}
-    return replace(record, tokens_processed_by_learner=processed, accounts=accounts)
+    return replace(
+        record, tokens_processed_by_learner=processed, accounts=accounts, extensions=extensions
+    )
 
 
 def _mark_from(text: str) -> MarkRecord:
     if not _MARK.fullmatch(text):
-        raise corrupt("record.tokens_processed_by_learner", f"{text[:80]!r} is no mark")
+        raise corrupt(_IN_ENTRIES, f"{text[:80]!r} is no mark")
     local_step, lease_id, position, has_reached = map(int, text.split(","))
     return MarkRecord(local_step, lease_id, position, bool(has_reached))
 
@@ -226,6 +257,9 @@ def _mark_from(text: str) -> MarkRecord:
 def _check_consistent(record: RoundRecord) -> None:
     """Refuses a record whose parts contradict each other."""
     check_data(record.data, record.leases)
+    marks = (mark for account in record.accounts.values() for mark in account.marks)
+    if any(len(place) != 2 for mark in marks for place in mark.named.values()):
+        raise corrupt("record.accounts", "a place is not a lease and a position")
     if not record.versions:
         raise corrupt("record.versions", "a record needs at least one fragment")
     here = (record.term, record.global_step)

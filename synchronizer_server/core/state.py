@@ -14,6 +14,7 @@ from synchronizer_server.core.account import Account
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataRecord, LeaseRecord
 from synchronizer_server.core.effects import Effect
+from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.lineage import Lineage
 from synchronizer_server.core.links import SlowLinks
@@ -48,6 +49,7 @@ class Restored:
         drains: learners that were asked to leave.
         inherited_tokens: in a branch, the tokens that its ancestors had trained.
         accounts: the rest of each learner's account of work.
+        extensions: those of the record.
     """
 
     global_step: int
@@ -65,6 +67,7 @@ class Restored:
     drains: tuple[DrainRecord, ...] = ()
     inherited_tokens: int = 0
     accounts: Mapping[str, AccountRecord] = field(default_factory=dict)
+    extensions: Extensions = field(default_factory=Extensions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +123,7 @@ class CoreState:
         started: True once that round has opened.
         knows_members: True if the membership store listed the live learners at the start.
         data: the data leases; None with fixed shards.
+        extensions: those of the record that began the term. Its records pass the unknown ones on.
         claims_until: end of the claim period, in which learners reclaim their data leases from
             before this term and no new lease is granted.
         claimants: learners that may have leases to claim and have not rejoined; None if unknown.
@@ -162,6 +166,7 @@ class CoreState:
     started: bool = False
     knows_members: bool = False
     data: DataLeases | None = None
+    extensions: Extensions = field(default_factory=Extensions)
     claims_until: float = 0.0
     claimants: set[str] | None = None
     committed_term: int = 0
@@ -201,11 +206,13 @@ class CoreState:
 
     @property
     def is_data_length_open(self) -> bool:
-        """True while a script may declare the length of the leased data.
+        """True while a script may declare the length of the unnamed source.
 
         The leases fix it once one is held or merged. Those of a branch's parent do not.
         """
-        if self.data is None or self.settings.data_length or self.data.holders():
+        if self.data is None or self.settings.data_length:
+            return False
+        if any(holder.leases for holder in self.data.unnamed.holders.values()):
             return False
         return not (self.data.totals.issued and self.account.num_merged)
 
@@ -253,6 +260,7 @@ def new_state(
         quarantine=Quarantine(settings),
         links=SlowLinks(pace, roster),
         now=now,
+        extensions=Extensions() if restored is None else restored.extensions,
     )
     if settings.data_mode == "leases":
         record = DataRecord() if restored is None else restored.data
@@ -262,6 +270,7 @@ def new_state(
             lease_length=settings.data_lease_length,
             record=replace(record, length=length),
             leases=restored.leases if restored is not None else (),
+            extensions=state.extensions,
         )
         for learner_id, own in state.account.items():
             state.data.restore_marks(learner_id, own.marks)
@@ -330,4 +339,8 @@ def _claimants(restored: Restored, settings: RunSettings) -> set[str] | None:
         return None
     silent_s = min(ages_s.values()) + settings.heartbeat_timeout_s
     alive = {learner_id for learner_id, age_s in ages_s.items() if age_s < silent_s}
-    return alive | resumed | {x.learner_id for x in restored.leases if x.learner_id not in ages_s}
+    leases = [
+        *restored.leases,
+        *(x for source in restored.extensions.sources for x in source.leases),
+    ]
+    return alive | resumed | {x.learner_id for x in leases if x.learner_id not in ages_s}

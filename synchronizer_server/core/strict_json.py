@@ -100,6 +100,7 @@ def form_of(kind: object) -> JsonForm:
 
     A dataclass or a named tuple is an object with one key per field. A field is another of those, a
     ``tuple[X, ...]``, a ``Mapping[str, X]``, an ``X | None``, or one of the `_SIMPLE` types.
+    A class with the methods ``read_json`` and ``write_json`` has its own form.
     """
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple:
@@ -109,6 +110,8 @@ def form_of(kind: object) -> JsonForm:
     if origin is UnionType:
         return _optional(form_of(arguments[0]))
     assert isinstance(kind, type), f"{kind} has no JSON form"
+    if hasattr(kind, "read_json") and hasattr(kind, "write_json"):
+        return JsonForm(kind.read_json, kind.write_json)
     return _SIMPLE.get(kind) or _object_of(kind)
 
 
@@ -149,9 +152,13 @@ def _object_of(kind: type) -> JsonForm:
 
 def _list_of(item: JsonForm) -> JsonForm:
     def read(value: object, where: str) -> tuple[object, ...]:
-        items = enumerate(expect(value, list, "a list", where))
-        return tuple(item.read(x, f"{where}[{index}]") for index, x in items)
+        items = expect(value, list, "a list", where)
+        if item.read is _read_integer and _are_integers(items):  # This saves a path for each.
+            return tuple(items)
+        return tuple(item.read(x, f"{where}[{index}]") for index, x in enumerate(items))
 
+    if item.write is _unchanged:
+        return JsonForm(read, list)
     return JsonForm(read, lambda items: list(map(item.write, items)))
 
 
@@ -171,6 +178,10 @@ def _optional(form: JsonForm) -> JsonForm:
         lambda value, where: None if value is None else form.read(value, where),
         lambda value: None if value is None else form.write(value),
     )
+
+
+def _are_integers(items: list[Any]) -> bool:
+    return set(map(type, items)) == {int} and min(items) >= 0 and max(items) <= _MAX_INTEGER
 
 
 def _read_integer(value: object, where: str) -> int:

@@ -13,7 +13,10 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.dispatch import DataDispatcher
-from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.records import (
+    DataLease,
+    SourceClaims,
+)
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushHandler
 from synchronizer_server.core.recovery import RecoveryTracker
@@ -168,9 +171,12 @@ class SynchronizerCore:
         now: float,
         *,
         snapshot: str = "",
+        sources: tuple[SourceClaims, ...] = (),
     ) -> str | None:
         """Returns why a rejoining process has lost the data leases it claims, or None."""
-        return self._data.why_lost(learner_id, previous, claims, snapshot, now)
+        return self._data.why_lost(
+            learner_id, previous, claims, now, snapshot=snapshot, sources=sources
+        )
 
     def roll_back_refusal(self, fragment: int) -> tuple[Reason, str] | None:
         """Returns why this fragment cannot be rolled back now, or None if it can."""

@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import check_count, incarnation_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.data_sources import (
+    DataSource,
+    check_num_sources,
+)
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
+from synchronizer_server.core.data.records import (
+    DataLease,
+)
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.rpc.convert import check_id
+from synchronizer_server.rpc.convert import check_id, wishes_from
 
 
 def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
-    """Leases the next range. A repeated request gets the same range again.
+    """Leases the next range of each wanted source. A repeated request gets the same ones again.
 
-    The range is empty if the learner must first train on the data that it holds.
+    A source gives none if the learner must first train on the data that it holds.
 
     Raises:
         DilocoError: CONFIG_CONFLICT if the run uses fixed shards; STARTING while learners reclaim
-            their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST or
-            MALFORMED.
+            their data leases after a restart; UNKNOWN_LEARNER, STALE_TERM, FENCED, LEASE_LOST,
+            MALFORMED, or an error of `check_sources`.
     """
     state = engine.core.state
     if state.data is None:
@@ -37,6 +46,8 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     check_id(request.request_id, "request_id")
     incarnation = incarnation_from(request.incarnation)
     require_current(engine, request.learner_id, incarnation)
+    wishes = wishes_from(request.wishes)
+    check_sources(state, (x.source for x in wishes), knows_sources=bool(wishes))
     wait_s = state.claims_until - engine.deps.clock()
     if wait_s > 0:
         raise DilocoError(
@@ -50,10 +61,16 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
             incarnation=incarnation,
             request_id=request.request_id,
             data_length=check_count(request.data_length, "data_length"),
+            wishes=wishes,
         )
     )
-    (lease,) = (x.lease for x in effects if isinstance(x, fx.GrantData))
+    leases = [x.lease for x in effects if isinstance(x, fx.GrantData)]
     require_current(engine, request.learner_id, incarnation)  # it may have lost its leases
+    if wishes:
+        recorded = (state.data.sources[x.source.name].source for x in wishes)
+        granted = map(_grant_message, recorded, leases)
+        return pb.LeaseDataResponse(granted=granted, clock=engine.clock_message())
+    [lease] = leases
     if lease is None:
         return pb.LeaseDataResponse(clock=engine.clock_message())
     return pb.LeaseDataResponse(
@@ -64,6 +81,40 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
         clock=engine.clock_message(),
         data_length=state.data.length,
     )
+
+
+def _grant_message(source: DataSource, lease: DataLease | None) -> pb.SourceLeases:
+    message = pb.SourceLeases(source=source_to(source))
+    if lease is not None:
+        where = lease.where
+        message.leases.add(
+            lease_id=lease.lease_id, epoch=where.epoch, start=where.start, stop=where.stop
+        )
+    return message
+
+
+def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sources: bool) -> None:
+    """Checks that a learner fits the run's sources, and that the run has room for the stated ones.
+
+    Raises:
+        DilocoError: PROTOCOL_MISMATCH for a learner before release 0.7.0 in a run with named
+            sources; CONFIG_CONFLICT beyond `MAX_SOURCES`.
+    """
+    if state.data is None:
+        return
+    if state.data.has_named and not knows_sources:
+        raise DilocoError(
+            Reason.PROTOCOL_MISMATCH,
+            "this run has named data sources, which the learner's release cannot read; upgrade "
+            "the learner to 0.7.0 or later",
+        )
+    check_num_sources([*state.data.sources, *(x.name for x in stated)])
+
+
+def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
+    """Returns the recorded sources. Those of a branch include its parent's."""
+    sources = () if state.data is None else state.data.sources.values()
+    return [source_to(x.source) for x in sources if x.length]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

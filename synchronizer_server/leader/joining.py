@@ -28,16 +28,26 @@ from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+)
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import DataLease
+from synchronizer_server.core.data.records import (
+    DataLease,
+    SourceClaims,
+)
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.fragments.commits import layout_description
 from synchronizer_server.fragments.merger import Merger
-from synchronizer_server.leader.data_leases import settings_for_learners
+from synchronizer_server.leader.data_leases import (
+    check_sources,
+    settings_for_learners,
+    sources_for_learners,
+)
 from synchronizer_server.leader.data_shards import assign_shard, steps_on
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.fingerprints import Fingerprints, describe_fingerprints, stated_by
@@ -52,6 +62,7 @@ from synchronizer_server.rpc.convert import (
     one_line,
     previous_from,
     snapshot_from,
+    source_claims_from,
 )
 from synchronizer_server.store.base import RoundStore, RunDescription
 from synchronizer_server.store.run_layout import describe_recipe_values
@@ -160,13 +171,17 @@ class JoinHandler:
             self._engine.health.on_warning(request.learner_id, reason, warning.message)
         if request.reason == SCRIPT_ENDED:
             self._ended[request.learner_id] = incarnation
+        failed = {x.source.name: x.leases for x in source_claims_from(request.failed_on_sources)}
         if request.failed_on:
+            failed.setdefault(UNNAMED, leases_from(request.failed_on))
+        for name, leases in failed.items():
             self._engine.handle(
                 ev.DataFailed(
                     learner_id=request.learner_id,
                     incarnation=incarnation,
-                    ranges=tuple(x.where for x in leases_from(request.failed_on)),
+                    ranges=tuple(x.where for x in leases),
                     num_steps=request.failed_after_steps,
+                    source=name,
                 )
             )
         self._engine.handle(
@@ -404,11 +419,12 @@ class JoinHandler:
         inherited = self._inherited_shard(learner_id)
         shard = self._shard(learner_id, request.shard if request.HasField("shard") else inherited)
         previous, claims = previous_from(request), leases_from(request.leases)
-        self._check_leases(request, previous, claims)  # a refused join must change nothing
+        sources = source_claims_from(request.source_leases)
+        self._check_leases(request, previous, claims, sources)  # a refused join must change nothing
         incarnation = await self._grant_incarnation(learner_id)
         if protocol < PROTOCOL_VERSION:
             logger.info("%s runs an earlier release; using protocol %d", learner_id, protocol)
-        self._check_leases(request, previous, claims)  # they may have been reassigned meanwhile
+        self._check_leases(request, previous, claims, sources)  # they may be reassigned by now
         engine.handle(
             ev.LearnerJoined(
                 learner_id=learner_id,
@@ -420,6 +436,7 @@ class JoinHandler:
                 previous=previous,
                 claims=claims,
                 data_length=request.data_length,
+                sources=sources,
             )
         )
         return incarnation
@@ -429,10 +446,18 @@ class JoinHandler:
         request: pb.JoinRequest,
         previous: Incarnation | None,
         claims: tuple[DataLease, ...],
+        sources: tuple[SourceClaims, ...],
     ) -> None:
         engine, learner_id = self._engine, request.learner_id
+        stated = (x.source for x in sources)
+        check_sources(engine.core.state, stated, knows_sources=request.knows_sources)
         why = engine.core.lease_refusal(
-            learner_id, previous, claims, engine.deps.clock(), snapshot=snapshot_from(request)
+            learner_id,
+            previous,
+            claims,
+            engine.deps.clock(),
+            snapshot=snapshot_from(request),
+            sources=sources,
         )
         if why is not None:
             raise DilocoError(
@@ -508,6 +533,8 @@ class JoinHandler:
             protocol_version=protocol,
             origin=self.origin,
             accepts_warnings=True,
+            knows_sources=True,
+            sources=sources_for_learners(state),
             loaders=record,
             wants_trace=engine.deps.tape is not None,
             shard_addresses=engine.fragments.addresses,

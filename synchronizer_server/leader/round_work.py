@@ -12,10 +12,16 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.telemetry.records import SiteTotals
+from decoupled_diloco.values.data_sources import (
+    describe_source,
+)
 from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import SetAside
+from synchronizer_server.core.data.records import (
+    NamedSetAside,
+    SetAside,
+)
 from synchronizer_server.core.data.suspects import FAILURES_TO_SET_ASIDE
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted
@@ -257,19 +263,25 @@ class RoundWork:
         if summary.fragment == 0:
             self.journal_account()
         for bad in (x for x in summary.merged_data if isinstance(x, SetAside)):
+            source = f" of {describe_source(bad.source)}" if isinstance(bad, NamedSetAside) else ""
             self._deps.warnings.warn(
                 Reason.DATA_SET_ASIDE,
                 "data",
-                f"positions {bad.start} to {bad.stop - 1} of epoch {bad.epoch} are not trained on, "
-                f"because scripts raised an exception on them {FAILURES_TO_SET_ASIDE} times. The "
-                "learners' logs have the error. Repair the record, or skip it in the script",
+                f"positions {bad.start} to {bad.stop - 1} of epoch {bad.epoch}{source} are not "
+                f"trained on, because scripts raised an exception on them {FAILURES_TO_SET_ASIDE} "
+                "times. The learners' logs have the error. Repair the record, or skip it in the "
+                "script",
             )
 
     def journal_account(self) -> None:
-        """Writes the account of work for the report; once per sync, and at the end."""
+        """Writes the accounts of work and data for the report; once per sync, and at the end."""
         state = self._deps.core.state
         learners = {name: x.work for name, x in state.account.items()}
-        self._deps.journal.write("account", term=state.term, learners=learners)
+        named = {}
+        if state.data is not None and state.data.has_named:
+            totals = state.data.totals_by_source().items()
+            named["sources"] = {name: (x.length, x.merged, x.returned) for name, x in totals}
+        self._deps.journal.write("account", term=state.term, learners=learners, **named)
 
     def loss_of(self, summary: fx.RoundSummary) -> float | None:
         """Returns the median of the contributors' latest losses, or None without any.
@@ -316,11 +328,13 @@ def _site_totals(sites: Sites) -> dict[str, object]:
 
 
 def _data(summary: fx.RoundSummary) -> dict[str, object]:
-    """Returns a journal entry's fields for leased data: the totals and the newly merged ranges."""
+    """Returns a journal entry's fields for the unnamed source: totals and newly merged ranges."""
     if summary.data_totals is None:
         return {}
     fields = {**dataclasses.asdict(summary.data_totals), "ranges": []}
     for x in summary.merged_data:
+        if isinstance(x, NamedSetAside):
+            continue
         name = "set_aside" if isinstance(x, SetAside) else "ranges"
         fields.setdefault(name, []).append((x.epoch, x.start, x.stop))
     return {"data": fields}

@@ -9,6 +9,10 @@ from decoupled_diloco.layout import Share
 from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
+from decoupled_diloco.values.counts import MAX_COUNT
+from synchronizer_server.core.data.records import (
+    DataTotals,
+)
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
@@ -164,18 +168,34 @@ def data_status(state: CoreState) -> pb.DataStatus:
     leases = state.data
     if leases is None:
         return pb.DataStatus(mode=state.settings.data_mode)
-    totals = leases.totals
+    by_source = leases.totals_by_source()
+    totals = by_source.values()
+    num_merged = sum(x.merged for x in totals)
+    length = sum(x.length for x in totals)
+    status = pb.DataStatus(
+        mode=state.settings.data_mode,
+        epoch=num_merged // length if length else 0,
+        num_free=min(sum(map(_count_free, totals)), MAX_COUNT),
+        num_leased=sum(x.leased for x in totals),
+        num_merged=num_merged,
+        num_returned=sum(x.returned for x in totals),
+    )
+    if leases.has_named:
+        for name, own in by_source.items():
+            status.sources.add(
+                name=name,
+                length=own.length,
+                num_merged=own.merged,
+                share=own.merged / max(num_merged, 1),
+                epochs=own.merged / own.length if own.length else 0.0,
+            )
+    return status
+
+
+def _count_free(totals: DataTotals) -> int:
     # The learners' reserves may reach into later epochs than the one that they train on.
     epoch = totals.merged // totals.length if totals.length else 0
-    num_fresh = max((epoch + 1) * totals.length - totals.issued, 0)
-    return pb.DataStatus(
-        mode=state.settings.data_mode,
-        epoch=epoch,
-        num_free=num_fresh + totals.free,
-        num_leased=totals.leased,
-        num_merged=totals.merged,
-        num_returned=totals.returned,
-    )
+    return max((epoch + 1) * totals.length - totals.issued, 0) + totals.free
 
 
 def _round(round_: Round) -> pb.RoundStatus:

@@ -377,7 +377,7 @@ def _check_data(record: RoundRecord, settings: RunSettings) -> None:
     """
     data = record.data
     is_leased = settings.data_mode == "leases"
-    if data.num_issued and not (is_leased and settings.data_length in (0, data.length)):
+    if record.has_leased and not (is_leased and settings.data_length in (0, data.length)):
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             f"run {settings.run_id!r} leases its data, {data.length} samples per pass, but the "

@@ -31,6 +31,7 @@ from decoupled_diloco.storage.snapshots import MANIFEST, USED_SUFFIX, SnapshotNa
 from decoupled_diloco.storage.store_format import RUN_FILE, record_name
 from decoupled_diloco.values.urls import Url
 from synchronizer_server.core.data.records import DataRecord
+from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.node.restore import (
     RestoreResult,
@@ -117,7 +118,10 @@ def with_own_data(
         return record
     if settings.data_mode == "leases" and settings.data_length in (0, record.data.length):
         return record
-    return dataclasses.replace(record, data=DataRecord(went_back=record.data.went_back), leases=())
+    named = record.extensions.sources if settings.data_mode == "leases" else ()
+    extensions = Extensions(sources=named, unknown=record.extensions.unknown)
+    data = DataRecord(went_back=record.data.went_back)
+    return dataclasses.replace(record, data=data, leases=(), extensions=extensions)
 
 
 def tokens_at(folder: Location, name: SnapshotName) -> int:

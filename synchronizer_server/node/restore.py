@@ -20,9 +20,13 @@ from decoupled_diloco.storage.run_identity import Parent, check_own, uid_at
 from decoupled_diloco.storage.snapshots import SnapshotName, first_term_of_new_line, line_of
 from decoupled_diloco.storage.store_format import record_name
 from decoupled_diloco.values.urls import Url
-from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import WentBack
 from synchronizer_server.core.records import RoundRecord
+from synchronizer_server.core.restored_data import (
+    count_merged,
+    resume_leases,
+    skip_samples,
+    skip_trained,
+)
 from synchronizer_server.store.base import RoundStore
 from synchronizer_server.store.curves import restore_curves
 from synchronizer_server.store.disk import DiskStore
@@ -49,8 +53,8 @@ class RestoreResult:
         manifest: the snapshot.
         term: the new term.
         num_given_up: number of newer rounds that were discarded; None if they are damaged.
-        num_skipped: samples that will not be trained on, including those on lease at the cut.
-        num_ahead: those of them that had not been leased at the cut; None if no data is skipped.
+        num_skipped: leased samples that will not be trained on in their epoch.
+        num_ahead: the number that was given for ``skip_data``, if one was.
         skipped_steps: by fixed data shard, the inner steps whose data is skipped; None if none is.
         unrecorded: those of these shards whose position is only a local step.
         parent: the run from which it was copied, if this restore began a branch.
@@ -104,6 +108,11 @@ class RestoreResult:
             )
         if self.skipped_steps is not None:
             return f"{summary}. {_describe_shards(self.skipped_steps, self.unrecorded)}"
+        if self.num_ahead is None and self.num_skipped:
+            return (
+                f"{summary}. The {self.num_skipped:,} samples that they trained are skipped until "
+                "the next pass"
+            )
         if self.num_ahead is None:
             return summary
         return (
@@ -232,17 +241,25 @@ def _restore(
     cut, _ = store.restore_snapshot(manifest.name)
     last = newest.record
     num_ahead = None if skip_data is None else _num_to_skip(skip_data, cut, last)
-    first = _data_of(cut, manifest, term, num_ahead)
+    first = cut
+    if num_ahead is not None:
+        first = skip_samples(cut, num_ahead)
+    elif skip_data is not None and last is not None and cut.has_leased:
+        first = skip_trained(cut, last)
+    keeps_leases = cut.has_leased and skip_data is None
+    first = resume_leases(
+        first, str(manifest.name), term, manifest.participants if keeps_leases else {}
+    )
     result = RestoreResult(
         manifest=manifest,
         term=term,
         num_given_up=None if last is None else max(last.global_step - cut.global_step, 0),
-        num_skipped=first.data.num_merged - cut.data.num_merged,
+        num_skipped=max(count_merged(first) - count_merged(cut), 0),
         num_ahead=num_ahead,
     )
     if last is not None:
         first = _with_successions(first, last)
-    if last is not None and skip_data is not None and num_ahead is None:
+    if last is not None and skip_data is not None and not cut.has_leased:
         before = _steps_by_shard(cut, shards)
         first, shards = _at_newest_data(first, last), _skipped(shards, newest.shards)
         steps = {k: x - before.get(k, 0) for k, x in _steps_by_shard(first, shards).items()}
@@ -384,14 +401,19 @@ def _downloaded(remote: RemoteSnapshots, name: SnapshotName, staging: Path) -> I
 
 
 def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -> int | None:
-    """Returns how many samples beyond those leased at the cut are skipped; None with shards."""
+    """Checks ``skip_data``. Returns its number of samples, or None for ``discarded``."""
     if not re.fullmatch(rf"{DISCARDED}|[0-9]{{1,15}}", skip_data := skip_data.strip().lower()):
         raise UsageError(
             Reason.CONFIG_INVALID,
             f"--skip-data is {skip_data[:40]!r}; give a number of samples, or {DISCARDED}",
         )
-    is_leased = cut.data.num_issued > 0
+    is_leased = cut.has_leased
     if skip_data != DISCARDED:
+        if cut.extensions.sources:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"a number for --skip-data does not fit a run with named sources; give {DISCARDED}",
+            )
         if is_leased:
             return int(skip_data)
         raise UsageError(
@@ -401,17 +423,18 @@ def _num_to_skip(skip_data: str, cut: RoundRecord, newest: RoundRecord | None) -
         )
     if newest is None:
         remedy = "give --skip-data a number of samples"
+        takes_number = is_leased and not cut.extensions.sources
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "this store does not hold the discarded rounds, so their data is not known; "
-            + (remedy if is_leased else "restore in one that does, or without --skip-data"),
+            + (remedy if takes_number else "restore in one that does, or without --skip-data"),
         )
-    if newest.data.num_issued and not is_leased:
+    if newest.has_leased and not is_leased:
         raise UsageError(
             Reason.CONFIG_CONFLICT,
             "the snapshot precedes the run's first data lease; restore it without --skip-data",
         )
-    return max(newest.data.num_issued - cut.data.num_issued, 0) if is_leased else None
+    return None
 
 
 def _with_successions(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
@@ -458,20 +481,3 @@ def _steps_by_shard(record: RoundRecord, shards: Mapping[int, ShardPosition]) ->
     for name, shard in record.shards.items():
         steps[shard] = max(steps.get(shard, 0), record.local_steps.get(name, 0))
     return steps
-
-
-def _data_of(
-    record: RoundRecord, manifest: Manifest, term: int, num_ahead: int | None
-) -> RoundRecord:
-    """Returns the cut's record, marked as restored, with the data leases that stay valid."""
-    data = record.data
-    if data.num_issued and num_ahead is None:
-        leases = DataLeases(length=data.length, lease_length=1, record=data, leases=record.leases)
-        leases.restore_snapshot(str(manifest.name), term, manifest.participants)
-        return dataclasses.replace(record, data=leases.record, leases=leases.leases)
-    if num_ahead is not None:
-        # Open leases go too, because the discarded rounds trained on their remainders.
-        data = data.skipped_to(data.num_issued + num_ahead)
-    went_back = WentBack(snapshot=str(manifest.name), term=term, awaited={})
-    data = dataclasses.replace(data, went_back=went_back)
-    return dataclasses.replace(record, data=data, leases=())

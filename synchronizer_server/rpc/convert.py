@@ -8,13 +8,23 @@ from typing import Final
 
 from decoupled_diloco.errors import UsageError
 from decoupled_diloco.layout.parts import check_num_tensors
+from decoupled_diloco.rpc.data_sources import source_from
 from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
+from decoupled_diloco.values.data_sources import (
+    MAX_SOURCES,
+    LeasePlaces,
+)
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import MAX_OPEN_LEASES
-from synchronizer_server.core.data.records import DataLease, DataRange
+from synchronizer_server.core.data.records import (
+    DataLease,
+    DataRange,
+    LeaseWish,
+    SourceClaims,
+)
 from synchronizer_server.core.effects import Outcome
 
 MAX_ID_CHARS: Final = 128
@@ -29,6 +39,7 @@ OUTCOMES: Final = {
 }
 
 MAX_CLAIMED_LEASES: Final = 2 * MAX_OPEN_LEASES
+_MAX_CLAIMS_IN_ALL: Final = 64 * MAX_SOURCES
 
 
 def check_id(text: str, what: str) -> str:
@@ -109,3 +120,36 @@ def leases_from(messages: Sequence[pb.DataLease]) -> tuple[DataLease, ...]:
             DataLease(lease_id=check_count(message.lease_id, "a data lease"), where=where)
         )
     return tuple(claims)
+
+
+def source_claims_from(messages: Sequence[pb.SourceLeases]) -> tuple[SourceClaims, ...]:
+    """Returns the leases that a learner claims in each source. Raises MALFORMED."""
+    _check_source_names([x.source.name for x in messages])
+    if (count := sum(len(x.leases) for x in messages)) > _MAX_CLAIMS_IN_ALL:
+        raise malformed(f"{count} data leases; the limit is {_MAX_CLAIMS_IN_ALL}")
+    return tuple(
+        SourceClaims(source_from(x.source), leases_from(x.leases)) for x in messages if x.leases
+    )
+
+
+def wishes_from(messages: Sequence[pb.LeaseWish]) -> tuple[LeaseWish, ...]:
+    """Returns the leases that a learner asks for. Raises MALFORMED."""
+    _check_source_names([x.source.name for x in messages])
+    return tuple(LeaseWish(source_from(x.source), x.num_samples) for x in messages)
+
+
+def places_from(step: pb.InnerStep) -> LeasePlaces | None:
+    """Returns a report's places in the named sources, if it has any. Raises MALFORMED."""
+    if not step.HasField("data_places"):
+        return None
+    places = step.data_places
+    if not len(places.sources) == len(places.lease_ids) == len(places.positions) <= MAX_SOURCES:
+        raise malformed("the lists of data places differ in length or are too long")
+    check_count(max(places.positions, default=0), "a data position")
+    pairs = zip(places.lease_ids, places.positions, strict=True)
+    return dict(zip(places.sources, pairs, strict=True))
+
+
+def _check_source_names(names: Sequence[str]) -> None:
+    if not len(set(names)) == len(names) <= MAX_SOURCES + 1:
+        raise malformed(f"a data source appears twice, or there are over {MAX_SOURCES} named ones")

@@ -15,7 +15,12 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.compatibility import ReporterSupport
-from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line
+from synchronizer_server.rpc.convert import (
+    MAX_FRAGMENTS,
+    loss_from,
+    one_line,
+    places_from,
+)
 
 
 async def report(
@@ -120,4 +125,5 @@ def _step(learner_id: str, incarnation: Incarnation, step: pb.InnerStep) -> ev.S
         loss=loss_from(step),
         data_lease_id=check_count(step.data_lease_id, "a data lease"),
         data_position=check_count(step.data_position, "a data position"),
+        data_places=places_from(step),
     )

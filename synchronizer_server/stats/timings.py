@@ -42,12 +42,12 @@ class Baseline:
     @classmethod
     def of(cls, state: CoreState) -> Baseline:
         """Reads the restored counts. Call it before the core handles any event."""
-        totals = None if state.data is None else state.data.totals
+        totals = [] if state.data is None else list(state.data.totals_by_source().values())
         return cls(
             reported={name: x.trained for name, x in state.account.items()},
             merged={name: x.merged for name, x in state.account.items()},
-            data_merged=0 if totals is None else totals.merged,
-            data_returned=0 if totals is None else totals.returned,
+            data_merged=sum(x.merged for x in totals),
+            data_returned=sum(x.returned for x in totals),
         )
 
 

@@ -143,6 +143,7 @@ def make_record(
         tokens_merged_by_learner={name: x.merged for name, x in accounts},
         layout_fingerprint=fingerprint,
         data=state.data.record if state.data is not None else DataRecord(),
+        extensions=state.extensions if state.data is None else state.data.extend(state.extensions),
         tokens_processed_by_learner={name: x.trained for name, x in accounts},
         accounts={name: x.record for name, x in accounts},
         rolled_back=summary.rolled_back if summary else "",
@@ -184,6 +185,7 @@ def restored_from(record: RoundRecord, roll: MembershipState | None, quorum: int
         accounts=record.accounts,
         data=record.data,
         leases=record.leases,
+        extensions=record.extensions,
         has_just_gone_back=(
             record.data.went_back is not None and record.data.went_back.term == record.term
         ),

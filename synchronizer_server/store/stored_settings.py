@@ -216,7 +216,7 @@ def _infer(paths: StorePaths, record: RoundRecord, tape_dir: Path) -> dict[str, 
     """Infers the settings of a store that has no settings file."""
     taped = _taped(tape_dir, record.run_id)
     values = {} if taped is None else {name: getattr(taped, name) for name in ALWAYS_KEPT}
-    if record.data.num_issued:
+    if record.has_leased:
         values |= {"data_mode": "leases", "data_length": record.data.length}
     elif record.global_step:  # rounds were merged, and no data was ever leased
         values.setdefault("data_mode", "shards")

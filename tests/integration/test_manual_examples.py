@@ -110,7 +110,7 @@ def test_a_run_is_resumed_branched_and_exported(clone):
     ],
 )
 def test_the_loops_that_split_their_data_complete_a_run(clone, name, launch):
-    [loop] = [x for x in blocks(page(name)) if "DataLoader(" in x]
+    [loop] = [x for x in blocks(page(name)) if "DataLoader(" in x and "train_step" in x]
     (clone / "loop.py").write_text(LOOP_SETUP + loop)
     run_shell(f"diloco run --learners 1 --global-steps 8 {launch} loop.py", clone)
     assert_complete(clone)

@@ -9,7 +9,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from benchmarks.harness.polling import until
-from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.errors import DilocoError, Reason
 from learner_client.data.order import SampleOrder
 from learner_client.integrations.loading import FleetBatchSampler
 from synchronizer_server.core import events
@@ -90,19 +90,21 @@ async def test_a_run_records_the_declared_length_and_admits_further_sites(tmp_pa
     assert len({*first.samples, *second.samples}) == len(first.samples) + len(second.samples)
     async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, "c") as other:
         assert other.learner.settings.data_length == LENGTH
-        with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
-            other.learner.data.take(2, length=7)
+        assert await asyncio.to_thread(other.learner.data.batch, 2, length=7) == [(0, 0), (0, 1)]
 
 
-async def test_of_two_lengths_that_are_declared_at_once_the_first_counts(tmp_path):
+async def test_of_two_lengths_that_are_declared_at_once_the_second_is_a_new_source(
+    tmp_path, caplog
+):
     async with (
         hub_in(tmp_path, LEASES) as hub,
         Site(hub, tmp_path) as first,
         Site(hub, tmp_path, "b") as second,
     ):
         assert await asyncio.to_thread(first.learner.data.batch, 1, length=LENGTH) == [(0, 0)]
-        with pytest.raises(UsageError, match=f"leases {LENGTH} samples, the data has 7;"):
-            await asyncio.to_thread(second.learner.data.batch, 1, length=7)
+        assert await asyncio.to_thread(second.learner.data.batch, 1, length=7) == [(0, 0)]
+        assert list(hub.engine.core.state.data.sources) == ["", "unnamed-7"]
+    assert f"SOURCES_UNNAMED: the run has data of {LENGTH} samples" in caplog.text
 
 
 async def test_a_script_in_the_event_loop_gets_endless_data_before_it_asks(tmp_path):

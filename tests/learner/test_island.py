@@ -262,6 +262,35 @@ def test_the_ranks_split_leased_samples(job, monkeypatch):
         assert server.service.steps[1].data_position == 30
 
 
+@pytest.mark.parametrize("data_mode", ["leases", "shards"])
+def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mode):
+    epochs = itertools.count()
+    join = ScriptedSynchronizer.Join
+
+    async def join_with_sources(*arguments):
+        response = await join(*arguments)
+        response.knows_sources = True
+        return response
+
+    async def lease(_self, request, _context):
+        response = synchronizer_pb2.LeaseDataResponse()
+        for wish, epoch in zip(request.wishes, epochs, strict=False):
+            granted = response.granted.add(source=wish.source)
+            granted.leases.add(lease_id=epoch + 1, epoch=epoch, stop=wish.source.length)
+        return response
+
+    monkeypatch.setattr(ScriptedSynchronizer, "Join", join_with_sources)
+    monkeypatch.setattr(ScriptedSynchronizer, "LeaseData", lease)
+    with joined(job, "ddp", data_mode=data_mode) as server:
+        batches = job.run(cases.mix)
+        server.wait(lambda: server.service.steps, PATIENCE_S)
+    assert len(set(itertools.chain(*batches))) == 32
+    num_code = [sum(index >= 300 for index in batch) for batch in batches]
+    assert num_code == pytest.approx([2] * 4, abs=1)
+    if data_mode == "leases":
+        assert server.service.steps[0].data_places.positions == [32 - sum(num_code), sum(num_code)]
+
+
 def test_an_island_that_ignores_epochs_leases_ahead_into_later_ones(job, monkeypatch):
     leased = []
 

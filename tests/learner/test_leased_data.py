@@ -8,9 +8,11 @@ import pytest
 import torch
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leased_data import LeasedData, epoch_order
 from learner_client.data.leases import Lease, LeaseProgress, saved_leases_from
+from learner_client.data.mixture import Mixture
 from tests.support.learner.learner_kit import make_learner, make_model, make_settings, train
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
 
@@ -278,3 +280,27 @@ def test_a_snapshot_keeps_leases_and_resumes_at_the_first_untrained_sample():
 def test_invalid_saved_leases_are_refused(rows):
     with pytest.raises(ValueError):
         saved_leases_from(torch.tensor(rows))
+
+
+@pytest.mark.parametrize(("sync_interval", "expected"), [(12, 1024), (96, 3072), (960, 30_720)])
+def test_leases_grow_with_the_batch_and_h(sync_interval, expected):
+    data = Bench(data_length=0).data
+    data.begin(make_settings(data_mode="leases", sync_interval=sync_interval), sources=())
+    assert data.take(1024) is None
+    assert data.list_wishes() == {DataSource("", 0): expected}
+
+
+def test_prefetched_samples_of_a_mixture_stay_untrained_in_their_sources():
+    data = Bench().data
+    data.begin(make_settings(**SETTINGS), sources=())
+    mixture = Mixture({"web": 300, "code": 100})
+    assert data.take(8, mixture=mixture) is None
+    lease = Lease(lease_id=1, epoch=0, start=0, stop=50)
+    data.on_granted({source: [lease] for source in data.list_wishes()})
+    first, _ = (data.take(8, mixture=mixture) for _ in range(2))
+    num_web = sum(index < 300 for _, index in first)
+    assert data.trained(8).named == {"web": (1, num_web), "code": (1, 8 - num_web)}
+    data.has_failed = lambda: True
+    assert [x.start for [x] in data.failed_on().values()] == [num_web, 8 - num_web]
+    data.lost()
+    assert data.trained(8) == LeaseProgress(is_lost=True)

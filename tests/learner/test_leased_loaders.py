@@ -124,3 +124,23 @@ def test_a_loader_that_ignores_the_leases_gets_one_warning(hooked, caplog):
     for _ in itertools.islice(learner.batches(DataLoader(range(LENGTH), 4)), 3):
         step()
     assert caplog.text.count("FleetBatchSampler") == 1
+
+
+def test_drawing_in_a_worker_is_refused(hooked):
+    learner, _ = hooked
+
+    class Packed(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(FleetBatchSampler(learner, LENGTH, 4))
+
+    batches = iter(DataLoader(Packed(), num_workers=1, multiprocessing_context="fork"))
+    with pytest.raises(Exception, match="cannot be drawn in a loader's worker"):
+        next(batches)
+    batches._shutdown_workers()
+
+
+def test_an_earlier_leader_cannot_lease_further_sources(hooked):
+    learner, _ = hooked
+    for length, remedy in (({"web": 9}, "upgrade it"), (7, "the same data set")):
+        with pytest.raises(UsageError, match=remedy):
+            next(iter(FleetBatchSampler(learner, length, 4)))

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from decoupled_diloco.errors import UsageError
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.telemetry.records import RoundData
 from diloco_fleet.report.data_ledger import compute_ledger
+from learner_client.data.mixture import Mixture
 from synchronizer_server.core.records import RoundRecord
 from tests.support.scripted.environment import run_in_virtual_time
 from tests.support.scripted.fleet import ScriptedFleet, scripted_fleet
@@ -215,16 +218,51 @@ def test_samples_of_a_learner_left_out_of_a_snapshot_are_trained_by_the_others(
     assert played.num_lost == 0
 
 
-@pytest.mark.parametrize("skip_data", ["discarded", "200"])
-def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path, skip_data: str) -> None:
+def test_a_mixture_resumes_from_a_snapshot_and_repeats_nothing(tmp_path: Path) -> None:
+    mixed = replace(spec(tmp_path), mixture=Mixture({"web": 3000, "code": 1000}))
+    played = Played(mixed, *TAKEN, *ticks(2), *KILL_ALL, *resumed(*EVERYBODY), *ticks(6))
+    assert (played.num_lost, max(played.processed.values())) == (0, 1)
+    assert played.records[-1].term > 1
+    assert [x.data.num_returned for x in played.records[-1].extensions.sources] == [0, 0]
+
+
+@pytest.mark.parametrize("mixture", [None, Mixture({"web": 200, "code": 100})], ids=["one", "two"])
+def test_exactly_the_samples_of_discarded_rounds_are_skipped(tmp_path: Path, mixture) -> None:
+    """One learner leaves before the last rounds, which return its unmerged samples."""
+
+    async def train(fleet: ScriptedFleet, *actions: Action) -> set[int]:
+        learners = set()
+        for action in actions:
+            await fleet.apply(action)
+            learners |= set(fleet.learners.values())
+        batches = [batch for x in learners for _, batch in x.samples]
+        return {index for epoch, index in itertools.chain(*batches) if not epoch}
+
+    async def main() -> None:
+        own = replace(spec(tmp_path, quorum=2, data_length=300), mixture=mixture)
+        async with scripted_fleet(own) as fleet:
+            before = await train(fleet, *TAKEN, *ticks(3), Leave(learner=2), *ticks(3, 0, 1))
+            await train(fleet, StopSynchronizer(), Kill(learner=0), Kill(learner=1))
+            assert "that they trained" in fleet.process.restore_snapshot("discarded").describe()
+            after = await train(fleet, *resumed(*EVERYBODY)[1:], *ticks(16))
+            assert after == set(range(300)) - before
+            await fleet.apply(StopSynchronizer())
+            if mixture is not None:
+                with pytest.raises(UsageError, match="named sources; give discarded"):
+                    fleet.process.restore_snapshot("200")
+
+    run_in_virtual_time(main())
+
+
+def test_skipped_data_is_not_trained_on_after_a_restore(tmp_path: Path) -> None:
     async def main() -> None:
         async with scripted_fleet(spec(tmp_path)) as fleet:
             for action in (*TAKEN, *ticks(5), *KILL_ALL):
                 await fleet.apply(action)
             issued = {x.global_step: x.data.num_issued for x in fleet.store.records}
-            result = fleet.process.restore_snapshot(skip_data)
+            result = fleet.process.restore_snapshot("200")
             at_cut = issued[result.manifest.name.global_step]
-            first = max(issued.values()) if skip_data == "discarded" else at_cut + 200
+            first = at_cut + 200
             assert result.num_ahead == first - at_cut > 0
             for action in (*resumed(*EVERYBODY)[1:], *ticks(14)):
                 await fleet.apply(action)

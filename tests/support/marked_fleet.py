@@ -23,6 +23,7 @@ from diloco_fleet.simulation.fleet import Fleet
 from diloco_fleet.simulation.loop import Process
 from diloco_fleet.simulation.run import running
 from learner_client import Learner, Runtime
+from learner_client.data.mixture import Mixture
 from learner_client.transport import GrpcTransport
 
 MAX_STEPS = 4096
@@ -35,6 +36,8 @@ class Site:
     step_s: float = 1.0
     batch: int = 2
     push_s: float = 0.0
+    lease_s: float = 0.0
+    mixture: Mixture | None = None
 
 
 class MarkedStep(NamedTuple):
@@ -74,6 +77,10 @@ class MarkedFleet(Fleet):
         assert run_until(
             self, 2000, lambda: self.leader() and self.engine.core.state.committed >= goal
         )
+
+    def add_site(self, site: Site) -> None:
+        self.learners.append(_MarkingLearner(self, f"l{len(self.learners)}", site))
+        self.learners[-1].start()
 
     def restart(self, process: Process, after_s: float) -> None:
         process.kill()
@@ -124,7 +131,9 @@ class _MarkingLearner(Process):
         while True:
             await asyncio.sleep(self.site.step_s * rng.uniform(0.95, 1.05))
             is_leased = fleet.settings.data_mode == "leases"
-            samples = learner.data.take(self.site.batch) if is_leased else []
+            samples = (
+                learner.data.take(self.site.batch, mixture=self.site.mixture) if is_leased else []
+            )
             if samples is not None:
                 num_tokens = self.site.batch * rng.randint(24, 32)
                 self.weights[:, len(fleet.steps)] = 1
@@ -142,11 +151,17 @@ class _MarkingLearner(Process):
 
 
 class _Link(GrpcTransport):
-    """Delays the bytes of each push."""
+    """Delays the bytes of each push, and the answers with leases."""
 
     def __init__(self, learner: _MarkingLearner, address: str) -> None:
         super().__init__(address, opener=learner.fleet.environment.rpc.open_channel)
         self._site = learner.site
+
+    async def lease_data(self, request):
+        response = await super().lease_data(request)
+        if self._site.lease_s:
+            await asyncio.sleep(self._site.lease_s)
+        return response
 
     async def push(self, requests):
         async def delayed():

@@ -6,9 +6,17 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    DataSource,
+)
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import DataLease, DataRecord
+from synchronizer_server.core.data.records import (
+    DataLease,
+    LeaseWish,
+    SourceClaims,
+)
 from synchronizer_server.core.effects import GrantData
 from synchronizer_server.core.events import DataFailed, DataRequested, LearnerJoined, StepReported
 from synchronizer_server.core.roster import Learner, LearnerState
@@ -25,34 +33,38 @@ class DataDispatcher:
     _full: dict[str, Incarnation] = field(default_factory=dict)
 
     def take(self, event: DataRequested | DataFailed, now: float) -> None:
-        """Leases a range to a learner that asks, or records the samples that it has failed on."""
+        """Leases ranges to a learner that asks, or records the samples that it has failed on."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         leases = self.state.data
         if leases is None or learner is None:
             return
         if isinstance(event, DataFailed):
-            leases.failed(event.learner_id, event.incarnation, event.ranges, event.num_steps)
+            leases.failed(
+                event.learner_id, event.incarnation, event.ranges, event.num_steps, event.source
+            )
             return
         learner.last_seen_at = now
-        leases = self._declare(leases, event.data_length)
-        lease = leases.grant(event.learner_id, event.incarnation, event.request_id)
-        if lease is None and leases.is_full(event.learner_id, event.incarnation):
-            self._full[event.learner_id] = event.incarnation
-        self.state.effects.append(
-            GrantData(learner_id=event.learner_id, incarnation=event.incarnation, lease=lease)
-        )
+        for wish in event.wishes or [LeaseWish(DataSource(UNNAMED, event.data_length))]:
+            name = wish.source.name
+            self._declare(leases, wish.source)
+            lease = None
+            # A learner that states wishes learns the run's length without a lease.
+            if not event.wishes or wish.source.length in (0, leases.sources[name].length):
+                lease = leases.grant(
+                    event.learner_id, event.incarnation, event.request_id, name, wish.num_samples
+                )
+            if lease is None and leases.is_full(event.learner_id, event.incarnation, name):
+                self._full[event.learner_id] = event.incarnation
+            self.state.effects.append(
+                GrantData(learner_id=event.learner_id, incarnation=event.incarnation, lease=lease)
+            )
 
-    def _declare(self, leases: DataLeases, length: int) -> DataLeases:
-        """Begins the data anew with a script's length, if the run has none yet. Returns it."""
-        state = self.state
-        if length == leases.length or not state.is_data_length_open:
-            return leases
-        state.data = DataLeases(
-            length=length,
-            lease_length=state.settings.data_lease_length,
-            record=DataRecord(length=length, went_back=leases.returning.record),
-        )
-        return state.data
+    def _declare(self, leases: DataLeases, source: DataSource) -> None:
+        """Records a script's source. The unnamed one takes its length if the run has none yet."""
+        is_other = source.name == UNNAMED and source.length != leases.length
+        if is_other and self.state.is_data_length_open:
+            leases.begin_anew(source)
+        leases.declare(source)
 
     def on_joined(self, event: LearnerJoined, now: float) -> None:
         """Gives a new incarnation the leases it claims, and reclaims the learner's others.
@@ -64,13 +76,14 @@ class DataDispatcher:
             return
         if 0 < max((x.where.stop for x in event.claims), default=0) <= event.data_length:
             # The leader that granted these leases has died before it recorded their length.
-            self._declare(state.data, event.data_length)
+            self._declare(state.data, DataSource(UNNAMED, event.data_length))
         state.data.joined(
             event.learner_id,
             event.incarnation,
             event.previous,
             event.claims,
             keeps_marks=state.rules.returns_discarded_data,
+            sources=event.sources,
         )
         if state.claimants is not None:
             state.claimants.discard(event.learner_id)
@@ -86,6 +99,7 @@ class DataDispatcher:
                 local_step=event.local_step,
                 lease_id=event.data_lease_id,
                 position=event.data_position,
+                named=event.data_places,
             )
 
     def give_back(self, learner: Learner) -> None:
@@ -135,8 +149,10 @@ class DataDispatcher:
         learner_id: str,
         previous: Incarnation | None,
         claims: tuple[DataLease, ...],
-        snapshot: str,
         now: float,
+        *,
+        snapshot: str,
+        sources: tuple[SourceClaims, ...],
     ) -> str | None:
         """Returns why a rejoining process has lost the leases it claims, or None."""
         if self.state.data is None:
@@ -150,6 +166,7 @@ class DataDispatcher:
             may_claim=now < self.state.claims_until,
             has_missed=not snapshot and previous is not None and self._has_missed(previous, now),
             snapshot=snapshot,
+            sources=sources,
         )
 
     def _has_missed(self, previous: Incarnation, now: float) -> bool:

@@ -47,6 +47,10 @@ class FreeRanges:
             begin, end = overlapping(withheld, returned)
             if parts := returned.without(withheld[begin:end]):
                 return self.take_from(parts[0], most)
+        return self.take_fresh(most)
+
+    def take_fresh(self, most: int) -> DataRange:
+        """Hands out at most ``most`` positions that were never leased."""
         start = self._position
         stop = min(start + most, self._length) if self._length else start + most
         taken = DataRange(self._epoch, start, stop)

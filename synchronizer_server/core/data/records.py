@@ -6,6 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from decoupled_diloco.values.data_sources import (
+    DataSource,
+    LeasePlaces,
+)
+from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.strict_json import corrupt
 
@@ -51,6 +56,13 @@ class SetAside(DataRange):
     """A range that counts as merged without having been trained on, because scripts fail on it."""
 
 
+@dataclass(frozen=True, slots=True)
+class NamedSetAside(SetAside):
+    """The same in a named source."""
+
+    source: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataLease:
     """A range as it was leased, or as its holder claims it after rejoining.
@@ -64,7 +76,23 @@ class DataLease:
     where: DataRange
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
+class SourceClaims:
+    """The leases that a learner claims in one source."""
+
+    source: DataSource
+    leases: tuple[DataLease, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseWish:
+    """A request for one lease of about ``num_samples``; 0 leaves the length to the settings."""
+
+    source: DataSource
+    num_samples: int = 0
+
+
+@frequent
 class LeaseRecord:
     """A range of data leased to one incarnation.
 
@@ -93,15 +121,17 @@ class MarkRecord:
 
     Attributes:
         local_step: the step.
-        lease_id: the lease in use.
+        lease_id: the lease in use of the unnamed source.
         position: the first untrained position in it.
         has_reached: whether every step since the mark before has reached a fragment.
+        named: the places in the named sources.
     """
 
     local_step: int
     lease_id: int
     position: int
     has_reached: bool
+    named: LeasePlaces = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +152,10 @@ class WentBack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataRecord:
-    """The state of the leased data; with fixed shards, only ``went_back`` is used.
+    """The state of one source's data.
+
+    That of the unnamed source also has the run's ``lost`` and ``went_back``. With fixed shards,
+    only ``went_back`` is used.
 
     Attributes:
         length: samples per epoch; 0 for endless data.
@@ -158,6 +191,25 @@ class DataRecord:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SourceRecord:
+    """Everything that a round record stores about one source.
+
+    Attributes:
+        name, seed: see `DataSource`.
+        data: its free and merged samples.
+        leases: its leases that are not merged.
+        trained: ranges that were returned after a learner had trained them, and are not merged
+            since, in order. A restore that skips data needs them.
+    """
+
+    name: str
+    seed: str = ""
+    data: DataRecord
+    leases: tuple[LeaseRecord, ...] = ()
+    trained: tuple[DataRange, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DataTotals:
     """Totals of the leased data, in samples.
 
@@ -178,7 +230,7 @@ class DataTotals:
     returned: int
 
 
-def check_data(data: DataRecord, leases: Sequence[LeaseRecord]) -> None:
+def check_data(data: DataRecord, leases: Sequence[LeaseRecord], path: str = "record") -> None:
     """Checks that every issued sample is merged, leased or free, and only one of these.
 
     Raises:
@@ -187,8 +239,8 @@ def check_data(data: DataRecord, leases: Sequence[LeaseRecord]) -> None:
     for index, lease in enumerate(leases):
         if not lease.start <= lease.merged_to < lease.stop:
             why = "merged_to lies outside the range, or the range is merged"
-            raise corrupt(f"record.leases[{index}]", why)
-    where = "record.data"
+            raise corrupt(f"{path}.leases[{index}]", why)
+    where = f"{path}.data"
     for index, returned in enumerate(data.returned):
         if returned.start >= returned.stop:
             raise corrupt(f"{where}.returned[{index}]", "the range is empty")

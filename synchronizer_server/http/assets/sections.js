@@ -6,6 +6,7 @@ import { isHealthy, learnersTone, live, showHealth } from "./health.js";
 import { showLearners } from "./learners.js";
 import { showShards } from "./shards.js";
 import { showSites } from "./sites.js";
+import { showSources } from "./sources.js";
 import {
   count, cut, dash, duration, loss, names, percent, plural, size, step, tally,
 } from "./format.js";
@@ -31,7 +32,7 @@ export function show(seen) {
   const parts = [
     showHead, showHealth, showProgress, showWarnings, showWaits, showEvaluations, showLosses,
     showLearners, showSites, showRounds, showFragments, showShards, showSynchronizers, showStorage,
-    showData, showEvents,
+    showData, showSources, showEvents,
   ];
   const failures = [];
   for (const part of parts) {

@@ -36,3 +36,13 @@ def test_journal_of_an_earlier_release_has_no_account():
     report = report_of(synchronizer=[])
     assert report.work is None
     assert "## Work" not in markdown(report)
+
+
+def test_report_gives_each_sources_share_and_epochs():
+    sources = {"web": [600, 300, 7], "code": [40, 100, 0]}
+    report = report_of(synchronizer=[account(1) | {"sources": x} for x in (sources, {"web": 1})])
+    assert [(x.name, x.share, x.epochs) for x in report.sources] == [
+        ("web", 0.75, 0.5),
+        ("code", 0.25, 2.5),
+    ]
+    assert "| web | 75.0% | 0.5" in markdown(report)

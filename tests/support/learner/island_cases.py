@@ -243,6 +243,13 @@ def leased() -> list:
     return [index for _, index in samples]
 
 
+def mix() -> list:
+    sampler = FleetBatchSampler(now.island, {"web": 300, "code": 100}, 8)
+    batch = next(iter(sampler))
+    now.island.step(num_tokens=1)
+    return batch
+
+
 def accumulate_prefetched() -> bool:
     """Takes a step of two batches, and is drained within the next."""
     island = now.island

@@ -24,6 +24,7 @@ from learner_client.checkpoint.training_state import (
     TrainingState,
     load_training_state,
 )
+from learner_client.data.mixture import Mixture
 from learner_client.train.model import Model, ModelConfig, build_model, token_loss
 from learner_client.transport import GrpcTransport
 from tests.support.learner.one_thread import TrainingThread
@@ -53,6 +54,7 @@ class FleetSpec:
         recover: what learners begin with, as for ``Learner``; with ``peer`` a learner that joins is
             there once a peer has made its next step.
         snapshots: directory of the learners' parts of snapshots; without it they take no part.
+        mixture: named sources to lease instead of the unnamed one.
     """
 
     seed: int = 0
@@ -62,6 +64,7 @@ class FleetSpec:
     learning_rate: float = 3e-3
     recover: str = "params"
     snapshots: Path | None = None
+    mixture: Mixture | None = None
 
 
 def token_batch(spec: FleetSpec, shard: int, local_step: int) -> torch.Tensor:
@@ -187,7 +190,7 @@ class ScriptedLearner(Process):
         if spec.settings.data_mode == "shards":
             return token_batch(spec, learner.shard, learner.local_step)
         size = spec.batch_sizes[learner.shard % len(spec.batch_sizes)]
-        samples = learner.data.take(size, shuffle_seed=spec.seed)
+        samples = learner.data.take(size, shuffle_seed=spec.seed, mixture=spec.mixture)
         if samples is None:
             return None
         self.samples.append((learner.local_step + 1, samples))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.leases import (
     MAX_OPEN_LEASES,
     MAX_UNTRAINED_LEASES,
@@ -125,3 +126,25 @@ def test_checkpoint_that_returns_after_its_leases_were_reclaimed_loses_them():
     assert data_leases.give_back("a", ONE) == held.where.num_samples
     assert "too late" in why_lost(data_leases, held, ONE, "1.7")
     assert data_leases.record.returned == (DataRange(0, 0, 4),)
+
+
+def test_samples_of_discarded_work_are_known_as_trained_until_they_are_merged():
+    """Bad data may be the reason that pushes were refused, so a restore must skip it too."""
+    leases = DataLeases(length=0, lease_length=4)
+    coverage = Coverage()
+    for step, trained in ((1, (DataRange(0, 0, 4),)), (2, ())):
+        leases.reported("a", ONE, local_step=step, lease_id=grant(leases, "a").lease_id, position=4)
+        coverage.on_merged(0, 1, step)
+        leases.settle(lambda _: coverage, 1)
+        assert leases.unnamed.trained == trained
+
+
+def test_short_returned_ranges_do_not_keep_a_large_batch_from_being_filled():
+    leases = DataLeases(length=0, lease_length=1)
+    for name in "ab" * MAX_UNTRAINED_LEASES:
+        grant(leases, name)
+    leases.give_back("a", ONE)
+    granted = (
+        leases.grant("c", ONE, str(i), num_samples=8192) for i in range(MAX_UNTRAINED_LEASES)
+    )
+    assert any(lease.where.num_samples == 8192 for lease in granted)

@@ -20,6 +20,7 @@ from tests.support.programs import report_missing
 from tests.support.synchronizer.browser import NAMES, Tab, browsing, find_chromium
 from tests.support.synchronizer.fake_learner import FakeLearner, Fleet, make_settings
 from tests.support.synchronizer.page_kit import shown, shown_follower
+from tests.synchronizer.service.test_lease_data import WEB, wish_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
@@ -115,6 +116,17 @@ async def test_the_page_leads_with_the_evaluations_and_shows_names_as_text(
         assert "not finite" in await tab.text("#evaluations .note")
         assert 'diloco_evaluation{figure="held-out loss"} 2.5' in (await viewer.get("metrics"))[1]
         keep("curves", await tab.picture())
+        assert tab.problems == []
+
+
+async def test_the_page_shows_each_sources_share_and_epochs(tmp_path: Path, tab: Tab) -> None:
+    settings = make_settings(num_learners=1, data_mode="leases")
+    async with shown(tmp_path, settings=settings) as (fleet, viewer):
+        (a,) = await fleet.seeded("a")
+        await fleet.stub.LeaseData(wish_for(a, WEB))
+        fleet.engine.core.state.data.sources["web"].settle("a", (1, 3), is_merged=True)
+        await tab.open(viewer.page.url)
+        await tab.until(" && ".join(shows("#sources", x) for x in ("web", "100 %", "0.06")))
         assert tab.problems == []
 
 

@@ -10,6 +10,7 @@ import pytest_asyncio
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader import joining
@@ -176,3 +177,57 @@ async def test_the_number_of_learner_ids_is_bounded(fleet, monkeypatch):
     assert error.reason is Reason.NO_SHARD_LEFT
     assert "2 learner ids" in error.message
     await fleet.learner("a")
+
+
+def wish_for(learner: FakeLearner, *sources: pb.DataSource) -> pb.LeaseDataRequest:
+    request = request_of(learner, "1")
+    request.wishes.extend(pb.LeaseWish(source=x, num_samples=3) for x in sources)
+    return request
+
+
+WEB = pb.DataSource(name="web", length=50, seed="7")
+
+
+async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_out(fleet):
+    new, old = await fleet.learner("a"), await fleet.learner("b")
+    for _ in range(2):
+        response = await fleet.stub.LeaseData(wish_for(new, WEB), timeout=PATIENCE_S)
+        assert list(response.granted) == [
+            pb.SourceLeases(source=WEB, leases=[pb.DataLease(lease_id=1, stop=3)])
+        ]
+    for error in (
+        await refused(fleet, request_of(old, "1")),
+        await refusal(FakeLearner(fleet, "c").join()),
+    ):
+        assert error.reason is Reason.PROTOCOL_MISMATCH
+        assert "named data sources" in error.message
+
+
+async def test_invalid_sources_are_refused_and_not_recorded(fleet):
+    learner = await fleet.learner("a")
+    many = [pb.DataSource(name=str(i), length=1) for i in range(1025)]
+    assert (await refused(fleet, wish_for(learner, *many))).reason is Reason.CONFIG_CONFLICT
+    for bad in (
+        WEB,
+        pb.DataSource(name="a b", length=1),
+        pb.DataSource(name="a"),
+        pb.DataSource(seed="x"),
+    ):
+        assert (await refused(fleet, wish_for(learner, WEB, bad))).reason is Reason.MALFORMED
+    assert not core_of(fleet).data.has_named
+
+
+async def test_claims_give_a_new_leader_a_source_and_unknown_extensions_survive():
+    store, settings = MemoryStore(), make_settings(**LEASES, num_learners=1)
+    async with serving(settings=settings, store=store) as fleet:
+        core_of(fleet).extensions = Extensions(unknown={"later": "[1]"})
+        (learner,) = await fleet.seeded("a")
+    async with serving(settings=settings, store=store) as fleet:
+        again = FakeLearner(fleet, "a")
+        claims = pb.SourceLeases(source=WEB, leases=[pb.DataLease(lease_id=1, stop=30)])
+        await again.join(
+            previous_incarnation=learner.incarnation, knows_sources=True, source_leases=[claims]
+        )
+        assert WEB in again.joined.sources
+        assert core_of(fleet).data.totals_by_source()["web"].leased == 30
+        assert core_of(fleet).data.extend(core_of(fleet).extensions).unknown == {"later": "[1]"}

@@ -1,0 +1,260 @@
+"""A learner's leases of one data source, and the length and number of those that it asks for."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Final
+
+from decoupled_diloco.errors import DilocoError, Reason
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.values.data_sources import (
+    MAX_LEASE_SAMPLES,
+    DataSource,
+)
+from decoupled_diloco.values.versions import Incarnation
+from learner_client.data.leases import Lease, SavedLeases
+from learner_client.data.order import make_order
+
+MAX_KEPT_LEASES: Final = 1024
+"""Used-up leases to remember, which the sources share. A leader never holds more unmerged ones."""
+
+_FEWEST_KEPT: Final = 8
+_FEWEST_IN_RESERVE: Final = 8
+_ENOUGH: Final = 2
+_MOST_AHEAD: Final = 256
+"""Limit on the leases in reserve, which the sources share. Every round record lists them."""
+_LEASES_PER_SYNC: Final = 32
+"""A lease is long enough that one sync uses up at most so many, or one of each source."""
+_RESERVE_PER_SAMPLE: Final = 4
+"""The reserve grows with the samples used up, so that a short run reads the data in order."""
+
+
+@dataclass(slots=True)
+class _Held:
+    """A lease with the positions up to which it has been handed out and trained."""
+
+    lease: Lease
+    handed_to: int
+    trained_to: int
+    is_lost: bool = False
+
+
+class LeaseQueue:
+    """Hands out one source's leased positions in order. The lock of `LeasedData` guards it.
+
+    Attributes:
+        name: see `DataSource`.
+        length: samples per epoch, as the run or else the script states them; 0 if neither does.
+        is_recorded: whether the run has stated the length.
+        run_seed: the seed that the run has recorded, or empty.
+        own_seed: the script's, or empty.
+        share: this source's share of the last batch that could include it.
+        per_batch, per_step: the samples that a batch and an inner step are expected to take.
+        num_ahead: leased samples that are not handed out yet.
+        num_handed: samples handed out since the process started.
+    """
+
+    def __init__(self, name: str, length: int = 0) -> None:
+        self.name = name
+        self.length = length
+        self.is_recorded = False
+        self.run_seed = self.own_seed = ""
+        self.share = self.per_batch = self.per_step = 0.0
+        self.num_ahead = self.num_handed = 0
+        # Leases of two epochs may alternate.
+        self._order = functools.lru_cache(2)(functools.partial(make_order, name))
+        self._held: deque[_Held] = deque()
+        self._used: deque[Lease] = deque()
+        self._reserve: int | None = None  # None whenever the leases have changed
+        self._handed_at_request = 0
+        self._round_trips = deque([0, 0], maxlen=2)
+        """The samples handed out during each of the last requests."""
+
+    @property
+    def source(self) -> DataSource:
+        """The source as far as the run has recorded it, and otherwise as the script declares it."""
+        return DataSource(self.name, self.length, self.run_seed or self.own_seed)
+
+    def adopt(self, recorded: DataSource) -> None:
+        """Takes the length and the seed that the run has recorded."""
+        if self.length not in (0, recorded.length):  # The script has asked for other data.
+            self.own_seed = ""
+            self.per_batch = self.per_step = self.share = 0.0
+        self.length = recorded.length
+        self.run_seed = recorded.seed or self.run_seed
+        self.is_recorded = True
+
+    # -- training ----------------------------------------------------------------------------------
+
+    def hand_out(self, num_samples: int) -> list[tuple[int, int]]:
+        """Returns the next (epoch, position) pairs, of which there must be enough."""
+        positions: list[tuple[int, int]] = []
+        for held in self._held:
+            if held.is_lost:
+                continue
+            stop = min(held.handed_to + num_samples - len(positions), held.lease.stop)
+            positions += [(held.lease.epoch, at) for at in range(held.handed_to, stop)]
+            held.handed_to = stop
+            if len(positions) == num_samples:
+                break
+        self.num_handed += num_samples
+        self.num_ahead -= num_samples
+        return positions
+
+    def shuffle(
+        self, positions: Iterable[tuple[int, int]], offset: int
+    ) -> Iterator[tuple[int, int]]:
+        """Yields the epoch and the index, plus ``offset``, of each position. It needs no lock."""
+        seed = self.run_seed or self.own_seed
+        for epoch, position in positions:
+            yield epoch, offset + self._order(self.length, seed, epoch)[position]
+
+    def take_back(self, num_samples: int) -> None:
+        """Lets the newest samples be handed out again, as far as they are untrained."""
+        for held in reversed(self._held):
+            count = min(held.handed_to - held.trained_to, num_samples)
+            held.handed_to -= count
+            num_samples -= count
+            if not held.is_lost:
+                self.num_ahead += count
+
+    def count_trained(self, num_samples: int) -> bool:
+        """Marks the oldest handed-out samples as trained. Returns whether any of them is lost."""
+        is_lost = False
+        for held in self._held:
+            if not num_samples:
+                break
+            count = min(held.handed_to - held.trained_to, num_samples)
+            held.trained_to += count
+            num_samples -= count
+            is_lost = is_lost or (held.is_lost and count > 0)
+        return is_lost
+
+    def retire(self, num_sources: int) -> None:
+        """Removes the finished leases, except the last, which holds the place."""
+        held = self._held
+        while held and held[0].is_lost and held[0].trained_to == held[0].handed_to:
+            held.popleft()
+        while len(held) > 1 and held[0].trained_to == held[0].lease.stop:
+            self._used.append(held.popleft().lease)
+            self._reserve = None
+            while len(self._used) > max(MAX_KEPT_LEASES // num_sources, _FEWEST_KEPT):
+                self._used.popleft()
+
+    @property
+    def place(self) -> tuple[int, int] | None:
+        """The lease in use and its first untrained position; None without one."""
+        if not self._held or self._held[0].is_lost:
+            return None
+        return self._held[0].lease.lease_id, self._held[0].trained_to
+
+    def list_untrained(self) -> list[Lease]:
+        """Returns the parts of the leases that are handed out and not trained."""
+        given = [x for x in self._held if not x.is_lost and x.trained_to < x.handed_to]
+        return [replace(x.lease, start=x.trained_to, stop=x.handed_to) for x in given]
+
+    def save(self, incarnation: Incarnation) -> SavedLeases:
+        """Returns the leases to store in a snapshot."""
+        held = tuple((x.lease, x.trained_to) for x in self._held if not x.is_lost)
+        return SavedLeases(incarnation=incarnation, used=tuple(self._used), held=held)
+
+    def restore(self, saved: SavedLeases) -> None:
+        """Takes the leases of a snapshot."""
+        self._used.extend(saved.used)
+        self._held.extend(_Held(lease, to, to) for lease, to in saved.held)
+        self.num_ahead += sum(lease.stop - to for lease, to in saved.held)
+        self.is_recorded = bool(saved.held)
+        self._reserve = None
+
+    # -- leasing -----------------------------------------------------------------------------------
+
+    def runs_low(self, num_sources: int, *, ignores_epochs: bool) -> bool:
+        """Whether it lacks a second lease, two batches, two round trips' worth, or the reserve."""
+        unused = (x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop)
+        if len(list(islice(unused, _ENOUGH))) < _ENOUGH:
+            return True
+        if self.num_ahead < _ENOUGH * max(self.per_batch, min(self._round_trips)):
+            return True
+        if len(self._held) >= _MOST_AHEAD // num_sources:
+            return False
+        return self.num_ahead < self._find_reserve(ignores_epochs)
+
+    def _find_reserve(self, ignores_epochs: bool) -> int:
+        if self._reserve is None:
+            self._reserve = self._compute_reserve(ignores_epochs)
+        return self._reserve
+
+    def _compute_reserve(self, ignores_epochs: bool) -> int:
+        """Returns the number of samples to hold for an outage.
+
+        A script may stop at the end of an epoch, and would never reach a dead learner's samples if
+        they were queued behind those of the next. The reserve is therefore at most this learner's
+        usual share of what remains to be leased of the epoch. It depends only on what a snapshot
+        saves, so a restored fleet divides the data as before.
+        """
+        reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used)
+        if ignores_epochs or not self.length or not reserve:
+            return reserve
+        leases = self.claims
+        first = min(x.epoch * self.length + x.start for x in leases)
+        last = max(x.epoch * self.length + x.stop for x in leases)
+        num_own, num_remaining = sum(x.stop - x.start for x in leases), -last % self.length
+        return min(reserve, num_remaining * num_own // (last - first))
+
+    def choose_length(
+        self, settings: RunSettings, num_sources: int, *, ignores_epochs: bool
+    ) -> int:
+        """Returns the number of samples to ask for in the next lease.
+
+        A lease lasts for a step, a fixed part of a sync, and two round trips. The leader's records
+        then stay small, and leases arrive faster than they are used. The shorter of the last round
+        trips counts, so that one stall of the leader changes nothing.
+        """
+        num_steps = max(settings.sync_interval * min(num_sources / _LEASES_PER_SYNC, 1), 1)
+        # The setting only serves the reserve. Without this bound, a slow learner would hold the end
+        # of an epoch for many syncs, while the others already repeat the source.
+        most = self._find_reserve(ignores_epochs) / _FEWEST_IN_RESERVE
+        for_reserve = min(settings.data_lease_length * self.share, most)
+        length = max(self.per_step * num_steps, _ENOUGH * min(self._round_trips), for_reserve, 1)
+        return min(math.ceil(length), MAX_LEASE_SAMPLES)
+
+    def on_requested(self) -> None:
+        """Begins to measure a round trip."""
+        self._handed_at_request = self.num_handed
+
+    def on_answered(self) -> None:
+        """Ends the measurement."""
+        self._round_trips.append(self.num_handed - self._handed_at_request)
+
+    def add(self, lease: Lease) -> None:
+        """Adds a lease from the synchronizer. Raises MALFORMED if it is invalid."""
+        newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
+        if not newest < lease.lease_id or not lease.start < lease.stop:
+            raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
+        if self.length and lease.stop > self.length:
+            raise DilocoError(
+                Reason.MALFORMED, f"leased {lease} of data with {self.length} samples"
+            )
+        self._held.append(_Held(lease, lease.start, lease.start))
+        self.num_ahead += lease.stop - lease.start
+        self._reserve = None
+
+    @property
+    def claims(self) -> list[Lease]:
+        """The leases that may still have unmerged samples, in order."""
+        return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
+
+    def lose_all(self) -> int:
+        """Marks all leases as reassigned, and returns their number."""
+        num_lost = sum(not x.is_lost for x in self._held)
+        self._used.clear()
+        self.num_ahead = self._reserve = 0
+        for held in self._held:
+            held.is_lost = True
+        self._held = deque(x for x in self._held if x.trained_to < x.handed_to)
+        return num_lost

@@ -1,0 +1,170 @@
+"""Matches the data that a script asks for with the sources that the run has recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    DataSource,
+    check_num_sources,
+)
+from learner_client.data.lease_queue import LeaseQueue
+from learner_client.data.mixture import check_same_length, describe_other_seed
+from learner_client.data.order import is_slow_to_begin
+from learner_client.private_names import Warn
+
+
+def check_length(length: int, leased: int) -> None:
+    """Raises ``CONFIG_CONFLICT`` unless a script's data has the length that the run leases."""
+    if length != leased:
+        theirs = f"{leased} samples" if leased else "endless data"
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"the run leases {theirs}, the data has {length}; give every learner the same data "
+            f"set, or serve a new run with data_length = {length}",
+        )
+
+
+class LeasedSources:
+    """The queues of one learner. The lock of `LeasedData` guards them.
+
+    Data without a name is known by its length. The first such data is the run's unnamed source,
+    and any other becomes a source with a name such as ``unnamed-7000``.
+
+    Args:
+        warn: raises a warning in the run.
+
+    Attributes:
+        queues: by name, the unnamed source and those that this process has asked for.
+        are_served: whether the leader records sources and sizes leases, as since release 0.7.0.
+    """
+
+    def __init__(self, warn: Warn) -> None:
+        self.unnamed = LeaseQueue(UNNAMED)
+        self.queues = {UNNAMED: self.unnamed}
+        self.are_served = False
+        self._warn = warn
+        self._warned: set[tuple[Reason, str]] = set()
+        self._recorded: dict[str, DataSource] = {}
+        self._last_without_name: LeaseQueue | None = None
+
+    @property
+    def has_named(self) -> bool:
+        """Whether the run or this process is known to have a named source."""
+        return len(self.queues) > 1 or any(self._recorded)
+
+    @property
+    def count(self) -> int:
+        """The number of sources that this process uses, and at least 1."""
+        return max(len(self.queues) - (not self.unnamed.share), 1)
+
+    def on_joined(self, recorded: Sequence[DataSource] | None, data_length: int) -> None:
+        """Takes the answer to a join.
+
+        Args:
+            recorded: the run's sources, or None from a leader before release 0.7.0.
+            data_length: that of the unnamed source, or 0 while a script may still replace it.
+        """
+        self.unnamed.length = data_length or self.unnamed.length
+        self.are_served = recorded is not None
+        self._recorded = {source.name: source for source in recorded or ()}
+        for name in self.queues.keys() & self._recorded.keys():
+            if name != UNNAMED or data_length:
+                self.queues[name].adopt(self._recorded[name])
+
+    def open(self, source: DataSource) -> LeaseQueue:
+        """Returns the queue of a source, which it adds if necessary."""
+        queue = self.queues.get(source.name)
+        if queue is None:
+            queue = self.queues[source.name] = LeaseQueue(source.name, source.length)
+            if source.name in self._recorded:
+                queue.adopt(self._recorded[source.name])
+        queue.own_seed = source.seed
+        return queue
+
+    def find_named(self, declared: Sequence[DataSource]) -> list[LeaseQueue]:
+        """Returns the queues of named sources. Raises ``CONFIG_CONFLICT`` if they do not fit."""
+        if not self.are_served:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "the synchronizer's release cannot lease named sources; upgrade it to 0.7.0 or "
+                "later",
+            )
+        if new := {x.name for x in declared if x.name not in self.queues}:
+            check_num_sources([*new, *self.queues, *self._recorded])
+        return [self._find(source) for source in declared]
+
+    def find_by_length(self, length: int, shuffle_seed: int | None) -> LeaseQueue:
+        """Returns the queue of data without a name. See `LeasedData.indices` for the errors."""
+        if not 0 <= length <= MAX_COUNT:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
+            )
+        seed = "" if shuffle_seed is None else str(int(shuffle_seed))
+        own = DataSource(f"unnamed-{length}", length, seed)
+        if length and self.are_served and self._is_apart(own):
+            return self.find_named([own])[0]
+        unnamed = self.unnamed
+        if not (unnamed.length or unnamed.is_recorded):
+            unnamed.length = length
+        if length:
+            check_length(length, unnamed.length)
+        if seed and not unnamed.length:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "endless data cannot be shuffled: pass the length of the data set in a new run, "
+                "or leave out shuffle_seed",
+            )
+        return self._find(DataSource(UNNAMED, unnamed.length, seed))
+
+    def _is_apart(self, source: DataSource) -> bool:
+        """Whether data without a name is a source of its own instead of the unnamed one."""
+        if source.name in self.queues or source.name in self._recorded:
+            return True
+        if self.unnamed.length or self.unnamed.is_recorded:
+            return source.length != self.unnamed.length
+        if UNNAMED in self._recorded and self._recorded[UNNAMED].length == source.length:
+            return False  # A branch continues its parent's data.
+        return bool(source.seed) and is_slow_to_begin(source.length)
+
+    def _find(self, declared: DataSource) -> LeaseQueue:
+        queue = self.open(declared)
+        check_same_length(declared, queue.length)
+        if queue.run_seed not in ("", declared.seed):
+            message = describe_other_seed(declared.seed, queue.run_seed)
+            self._warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
+        return queue
+
+    def on_drawn_by_length(self, queue: LeaseQueue) -> None:
+        """Warns, before a batch without a name is handed out, if its length may mislead."""
+        last = self._last_without_name
+        self._last_without_name = queue
+        if last is None and queue.name and queue.name not in self._recorded:
+            others = [self.unnamed.source, *self._recorded.values()]
+            if lengths := [
+                x.length for x in others if x.length and x.name in (UNNAMED, f"unnamed-{x.length}")
+            ]:
+                self._warn_once(
+                    Reason.SOURCES_UNNAMED,
+                    "other",
+                    f"the run has data of {lengths[0]} samples, and this script's has "
+                    f"{queue.length}, so it begins as a source of its own. If both are meant to be "
+                    "the same data, samples now repeat: give every learner the same data set",
+                )
+        elif last is not None and last is not queue and queue.num_handed:
+            self._warn_once(
+                Reason.SOURCES_UNNAMED,
+                "in turn",
+                f"data sets of {last.length} and {queue.length} samples are drawn from in turn, "
+                "and only their lengths tell them apart. Give them names, as in "
+                'FleetBatchSampler(learner, {"web": web, "code": code}, batch_size). Use a plain '
+                "sampler for held-out data",
+            )
+
+    def _warn_once(self, reason: Reason, case: str, message: str) -> None:
+        if (reason, case) not in self._warned:
+            self._warned.add((reason, case))
+            self._warn(reason, message)

@@ -1,0 +1,125 @@
+"""Blends named data sources by weight.
+
+Sample k takes the fractional part of k times the golden ratio, and comes from the source into whose
+part of the unit interval that falls. Such points cover the interval evenly, so any run of samples
+has each source's share to within a few samples. The choice needs no state but k, so the weights may
+change at any time, and every learner and every rank gets the same blend.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import operator
+from collections.abc import Mapping, Sized
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.data_sources import (
+    MAX_SOURCES,
+    SOURCE_NAME,
+    DataSource,
+    describe_source,
+)
+
+_GOLDEN_STEP: Final = np.uint64(0x9E3779B97F4A7C15)
+"""The fractional part of the golden ratio, in units of 2**-64."""
+
+
+class Mixture:
+    """Named sources, which are numbered in a row as in a ``ConcatDataset``, and their shares.
+
+    Args:
+        lengths: by name, each data set or its number of samples.
+        seed: the shuffle seed of those that the run has not recorded yet.
+
+    Attributes:
+        sources: in the order of ``lengths``.
+        offsets: the index of each one's first sample.
+        shares: each one's share of the samples, at first in proportion to its length.
+
+    Raises:
+        UsageError: ``CONFIG_INVALID`` for a bad name or length, or too many sources.
+    """
+
+    def __init__(self, lengths: Mapping[str, int | Sized], seed: int = 0) -> None:
+        if not 1 <= len(lengths) <= MAX_SOURCES:
+            raise _invalid(
+                f"there are {len(lengths)} data sources; give 1 to {MAX_SOURCES}, and join "
+                "further data sets into one source"
+            )
+        self.sources = [_make_source(name, data, seed) for name, data in lengths.items()]
+        self.offsets = [0, *itertools.accumulate(x.length for x in self.sources[:-1])]
+        self.shares: list[float] = []
+        self.set_weights({x.name: x.length for x in self.sources})
+
+    def set_weights(self, weights: Mapping[str, float]) -> None:
+        """Sets the shares in proportion to weights by name. A missing name has the weight 0.
+
+        Raises:
+            UsageError: ``CONFIG_INVALID`` for an unknown name, or unless the weights are finite,
+                at least 0, and not all 0.
+        """
+        if not isinstance(weights, Mapping):
+            raise _invalid(
+                f"the weights are a {type(weights).__name__}; give a dict by source name"
+            )
+        by_name = {x.name: 0.0 for x in self.sources}
+        for name, weight in weights.items():
+            if name not in by_name:
+                raise _invalid(f"{name!r} has a weight but is no source; check its spelling")
+            if not (hasattr(weight, "__float__") and 0 <= weight < math.inf):
+                raise _invalid(f"the weight of {name!r} is {weight!r}; give a finite number >= 0")
+            by_name[name] = float(weight)
+        if not 0 < (total := sum(by_name.values())) < math.inf:
+            raise _invalid(f"the weights add up to {total}; give a finite sum above 0")
+        self.shares = [weight / total for weight in by_name.values()]
+
+    def choose(self, first: int, count: int) -> list[int]:
+        """Returns the number of the source of ``count`` samples, from sample ``first`` on."""
+        turns = np.arange(first + 1, first + 1 + count, dtype=np.uint64) * _GOLDEN_STEP
+        points = (turns >> np.uint64(11)) / 2.0**53  # A float holds 53 bits, so all stay below 1.
+        ends = np.cumsum(self.shares)
+        numbers: list[int] = np.searchsorted(ends / ends[-1], points, side="right").tolist()
+        return numbers
+
+
+def check_same_length(declared: DataSource, recorded: int) -> None:
+    """Raises ``CONFIG_CONFLICT`` unless a named source has the length that the run has recorded."""
+    if declared.length != recorded:
+        raise UsageError(
+            Reason.CONFIG_CONFLICT,
+            f"{describe_source(declared.name)} has {recorded} samples in this run, and "
+            f"{declared.length} here; give every learner the same data, and new data a new name",
+        )
+
+
+def describe_other_seed(own: str, recorded: str) -> str:
+    """Returns the warning for a script whose seed is not the recorded one."""
+    if not own:
+        return (
+            f"the run shuffles this data with seed {recorded}, and this script does not shuffle "
+            "it, so some samples repeat and others stay unread; pass shuffle_seed"
+        )
+    return (
+        f"this script's seed is {own}, but it follows the order that the run has recorded for its "
+        f"data, with seed {recorded}. If this is other data, give it a name of its own"
+    )
+
+
+def _make_source(name: str, data: int | Sized, seed: int) -> DataSource:
+    if not (isinstance(name, str) and SOURCE_NAME.fullmatch(name)):
+        raise _invalid(f"a source is named {name!r}; use 1 to 64 letters, digits or any of _./:+-")
+    if isinstance(data, str) or not (isinstance(data, Sized) or hasattr(data, "__index__")):
+        raise _invalid(f"source {name!r} is a {type(data).__name__}; give a data set or its length")
+    length = len(data) if isinstance(data, Sized) else operator.index(data)
+    if not 1 <= length <= MAX_COUNT:
+        raise _invalid(f"source {name!r} has {length} samples; give 1 to {MAX_COUNT}")
+    return DataSource(name, length, str(int(seed)))
+
+
+def _invalid(message: str) -> UsageError:
+    return UsageError(Reason.CONFIG_INVALID, message)

@@ -1,0 +1,82 @@
+"""Counts the samples that a rank has consumed from each named source, with fixed data shards.
+
+The counts lie among the others in the shard's record. Their labels hold the length and the seed, so
+a restart or another mixture continues each source in its recorded order.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.values.data_sources import (
+    DataSource,
+    check_num_sources,
+)
+from learner_client.data.mixture import check_same_length, describe_other_seed
+from learner_client.data.record import SourceCount
+from learner_client.private_names import Warn
+
+_LABEL: Final = re.compile(r"source (\S+) of (\d+) with seed (-?\d+)")
+
+
+class NamedCounts:
+    """One rank's counts of the named sources.
+
+    Args:
+        warn: raises a warning in the run.
+
+    Attributes:
+        counts: by name, as of the last inner step.
+    """
+
+    def __init__(self, warn: Warn) -> None:
+        self.counts: dict[str, SourceCount] = {}
+        self._sources: dict[str, DataSource] = {}
+        self._warn = warn
+        self._warned: set[str] = set()
+
+    def load(self, counts: Iterable[SourceCount]) -> list[SourceCount]:
+        """Takes its own from a record's counts, and returns the others."""
+        self.counts = {}
+        others = []
+        for count in counts:
+            if match := _LABEL.fullmatch(count.name):
+                name, length, seed = match.groups()
+                self._sources[name] = DataSource(name, int(length), seed)
+                self.counts[name] = count
+            else:
+                others.append(count)
+        return others
+
+    def declare(self, declared: list[DataSource]) -> list[DataSource]:
+        """Returns the sources with their recorded seeds.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` for another length, or too many sources.
+        """
+        check_num_sources([*self._sources, *(x.name for x in declared)])
+        for own in declared:
+            recorded = self._sources.setdefault(own.name, own)
+            check_same_length(own, recorded.length)
+            if own.seed != recorded.seed and recorded.seed not in self._warned:
+                self._warned.add(recorded.seed)
+                self._warn(Reason.SEED_DIFFERS, describe_other_seed(own.seed, recorded.seed))
+        return [self._sources[x.name] for x in declared]
+
+    def count_consumed(self, name: str, num_shares: int) -> int:
+        """Returns the samples of this rank's share of a source that the steps so far consumed."""
+        old = self.counts.get(name)
+        return 0 if old is None else old.num_samples * old.num_shares // num_shares
+
+    def on_step(self, amounts: Mapping[str, int], num_shares: int) -> None:
+        """Adds the samples that an inner step has consumed, by the name of their source."""
+        counts = {name: x._replace(per_step=0) for name, x in self.counts.items()}
+        for name, amount in amounts.items():
+            source = self._sources[name]
+            label = f"source {name} of {source.length} with seed {source.seed}"
+            total = self.count_consumed(name, num_shares) + amount
+            counts[name] = SourceCount(label, 0, num_shares, total, amount)
+        self.counts = counts

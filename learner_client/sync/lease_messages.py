@@ -1,0 +1,55 @@
+"""Converts a learner's data leases to and from their messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from decoupled_diloco.rpc.data_sources import source_from, source_to
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    DataSource,
+    LeasePlaces,
+)
+from learner_client.data.leases import Lease
+
+_BySource = Mapping[DataSource, Sequence[Lease]]
+
+
+def lease_from(message: pb.DataLease | pb.LeaseDataResponse) -> Lease:
+    """Reads a lease."""
+    return Lease(
+        lease_id=message.lease_id, epoch=message.epoch, start=message.start, stop=message.stop
+    )
+
+
+def source_leases_from(messages: Iterable[pb.SourceLeases]) -> _BySource:
+    """Reads leases by source. Raises MALFORMED for an invalid source."""
+    return {source_from(x.source): list(map(lease_from, x.leases)) for x in messages}
+
+
+def source_leases_to(leases: _BySource) -> list[pb.SourceLeases]:
+    """Returns the messages of leases by source."""
+    return [
+        pb.SourceLeases(source=source_to(source), leases=map(_lease_to, own))
+        for source, own in leases.items()
+    ]
+
+
+def unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
+    """Returns those of the unnamed source, for a leader before release 0.7.0."""
+    return [_lease_to(x) for source, own in leases.items() if source.name == UNNAMED for x in own]
+
+
+def places_to(places: LeasePlaces | None) -> pb.LeasePlaces | None:
+    """Returns the message of the places in named sources, if there are any."""
+    if not places:
+        return None
+    lease_ids, positions = zip(*places.values(), strict=True)
+    return pb.LeasePlaces(sources=list(places), lease_ids=lease_ids, positions=positions)
+
+
+def _lease_to(lease: Lease) -> pb.DataLease:
+    return pb.DataLease(
+        lease_id=lease.lease_id, epoch=lease.epoch, start=lease.start, stop=lease.stop
+    )

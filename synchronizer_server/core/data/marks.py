@@ -1,0 +1,81 @@
+"""The positions that one incarnation has reported, until the fate of its steps is known."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import itemgetter
+from typing import Final
+
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    LeasePlaces,
+)
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.records import MarkRecord
+
+_MAX_MARKS: Final = 4096
+_MAX_PLACES: Final = 1 << 18
+_MAX_STORED_MARKS: Final = 32
+
+
+@dataclass(slots=True)
+class Marks:
+    """A mark is a local step with the places in all sources after it.
+
+    Attributes:
+        incarnation: the reporting incarnation.
+        unsettled: the marks, in order.
+    """
+
+    incarnation: Incarnation
+    unsettled: list[tuple[int, LeasePlaces]] = field(default_factory=list)
+
+    @property
+    def newest(self) -> LeasePlaces:
+        """The places of the last unsettled mark; empty without one."""
+        return self.unsettled[-1][1] if self.unsettled else {}
+
+    def is_new(self, local_step: int) -> bool:
+        """Whether a step comes after all marks."""
+        return not self.unsettled or local_step > self.unsettled[-1][0]
+
+    def add(self, local_step: int, places: LeasePlaces) -> None:
+        """Adds the mark of a new step."""
+        marks = self.unsettled
+        marks.append((local_step, places))
+        if len(marks) > min(_MAX_MARKS, _MAX_PLACES // len(places)):
+            # Dropping a mark only delays merging; it never counts untrained data as merged.
+            del marks[1 : len(marks) // 2 : 2]
+
+    def settle(self, coverage: Coverage, num_fragments: int) -> list[tuple[bool, LeasePlaces]]:
+        """Removes the marks whose steps can reach no further fragment.
+
+        Returns:
+            For each run of steps with one fate, whether it is merged, and the places after it. The
+            samples of one report cannot be told apart, so all its steps must be merged.
+        """
+        count = bisect_right(self.unsettled, coverage.closed_step(num_fragments), key=itemgetter(0))
+        runs = groupby(self.unsettled[:count], lambda mark: coverage.settle(mark[0]))
+        del self.unsettled[:count]
+        return [(is_merged, list(marks)[-1][1]) for is_merged, marks in runs]
+
+    def to_records(self, coverage: Coverage) -> tuple[MarkRecord, ...]:
+        """Returns the marks with which a later leader settles the same samples as this one.
+
+        Of consecutive steps that have reached a fragment, only the last is needed. Beyond the
+        limit, the later leader takes all further steps for one report.
+        """
+        records: list[MarkRecord] = []
+        index = step = 0
+        while index < len(self.unsettled) and len(records) < _MAX_STORED_MARKS:
+            stop = bisect_right(self.unsettled, coverage.reached_from(step), key=itemgetter(0))
+            has_reached = stop > index
+            index = max(stop, index + 1)
+            step, places = self.unsettled[index - 1]
+            named = dict(places)
+            lease_id, position = named.pop(UNNAMED, (0, 0))
+            records.append(MarkRecord(step, lease_id, position, has_reached, named))
+        return tuple(records)

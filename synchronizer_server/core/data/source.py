@@ -1,0 +1,357 @@
+"""The leases of one data source. Each of its samples is free, on lease or merged."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from decoupled_diloco.values.data_sources import (
+    UNNAMED,
+    DataSource,
+)
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
+from synchronizer_server.core.data.holders import Holder, OpenLease
+from synchronizer_server.core.data.records import (
+    DataLease,
+    DataRange,
+    DataRecord,
+    DataTotals,
+    LeaseRecord,
+    NamedSetAside,
+    SetAside,
+    SourceRecord,
+)
+from synchronizer_server.core.data.suspects import Suspects
+
+MAX_CLAIM_AHEAD: Final = 4096
+"""Limit on the leases assumed to have been granted after the last record."""
+
+_MAX_TRAINED_RANGES: Final = 1024
+
+
+class SourceLeases:
+    """The account of one source.
+
+    Args:
+        record: the state to resume from.
+
+    Attributes:
+        name, length, seed: see `DataSource`.
+        holders: by learner id.
+    """
+
+    def __init__(self, record: SourceRecord) -> None:
+        data = record.data
+        self.name = record.name
+        self.length = data.length
+        self.seed = record.seed
+        self._free = FreeRanges(
+            data.length, epoch=data.epoch, position=data.position, returned=data.returned
+        )
+        self._next_lease_id = data.next_lease_id
+        self._num_merged = data.num_merged
+        self._num_returned = data.num_returned
+        self._trained = list(record.trained)
+        self._suspects = Suspects()
+        self.holders: dict[str, Holder] = {}
+        for lease in sorted(record.leases, key=lambda x: x.lease_id):
+            holder = self.holders.setdefault(
+                lease.learner_id, Holder(incarnation=lease.incarnation)
+            )
+            where = DataRange(lease.epoch, lease.start, lease.stop)
+            holder.leases[lease.lease_id] = OpenLease(
+                lease=DataLease(lease_id=lease.lease_id, where=where), merged_to=lease.merged_to
+            )
+
+    # -- handing out -----------------------------------------------------------------------------
+
+    def grant(self, holder: Holder, length: int, *, is_fresh: bool) -> DataLease:
+        """Leases the next range of at most ``length`` samples, or else the next fresh one."""
+        where = self._free.take_fresh(length) if is_fresh else self._next_range(holder, length)
+        lease = DataLease(lease_id=self._next_lease_id, where=where)
+        self._open(holder, lease)
+        return lease
+
+    def _next_range(self, holder: Holder, length: int) -> DataRange:
+        """Takes a suspect that the holder may try, or else the next range without any."""
+        holder.num_good_leases += holder.has_merged
+        holder.has_merged = False
+        for suspect in self._suspects.due(holder.num_good_leases):
+            if free := self._free.common(suspect):
+                holder.num_good_leases = 0
+                return self._free.take_from(free[0], length)
+        return self._free.take(length, self._suspects.ranges)
+
+    def _open(self, holder: Holder, lease: DataLease) -> None:
+        holder.leases[lease.lease_id] = OpenLease(lease=lease, merged_to=lease.where.start)
+        self._next_lease_id = max(self._next_lease_id, lease.lease_id + 1)
+
+    def holder_for(self, learner_id: str, incarnation: Incarnation) -> Holder:
+        """Returns the holder of an incarnation, which it adds if necessary."""
+        holder = self.holders.get(learner_id)
+        if holder is None or holder.incarnation != incarnation:
+            assert holder is None or not holder.leases, "leases are moved or returned at Join"
+            holder = self.holders[learner_id] = Holder(incarnation=incarnation)
+        return holder
+
+    # -- progress --------------------------------------------------------------------------------
+
+    def failed(
+        self, learner_id: str, incarnation: Incarnation, ranges: Sequence[DataRange], num_steps: int
+    ) -> None:
+        """Records that a holder's script raised on some samples. Only those that it holds count."""
+        holder = self.holders.get(learner_id)
+        if holder is None or holder.incarnation != incarnation:
+            return
+        held = sorted(x.rest for x in holder.leases.values())
+        for given in ranges:
+            first, last = overlapping(held, given)
+            for failed in filter(None, map(given.common, held[first:last])):
+                self._suspects.add_failure(failed, num_steps)
+
+    def settle(self, learner_id: str, place: Sequence[int], *, is_merged: bool) -> list[DataRange]:
+        """Merges or frees a learner's samples before a place. Returns the merged ranges."""
+        holder = self.holders.get(learner_id)
+        if holder is None or not (ranges := list(holder.advance_to(*place))):
+            return []
+        if not is_merged:
+            self._free_trained(ranges)
+            return []
+        holder.has_merged = True
+        self._count_as_merged(ranges)
+        return ranges
+
+    def set_aside(self) -> list[SetAside]:
+        """Gives up the free samples on which scripts keep failing, and returns them."""
+        if not self._suspects.ranges:
+            return []
+        bad = [x for suspect in self._suspects.bad for x in self._free.common(suspect)]
+        self.skip(bad)
+        if self.name == UNNAMED:
+            return [SetAside(x.epoch, x.start, x.stop) for x in bad]
+        return [NamedSetAside(x.epoch, x.start, x.stop, self.name) for x in bad]
+
+    def skip(self, ranges: Iterable[DataRange]) -> None:
+        """Counts the free parts of some ranges as merged, so that their epoch leaves them out."""
+        for skipped in ranges:
+            for free in self._free.common(skipped):
+                self._free.carve(free)
+                self._count_as_merged([free])
+
+    def _count_as_merged(self, ranges: Iterable[DataRange]) -> None:
+        for done in ranges:
+            self._num_merged += done.num_samples
+            if self._suspects.ranges:
+                self._suspects.clear(done)
+            if self._trained:
+                first, last = overlapping(self._trained, done)
+                touched = self._trained[first:last]
+                self._trained[first:last] = [rest for x in touched for rest in x.without([done])]
+
+    # -- losing and reclaiming leases --------------------------------------------------------------
+
+    def give_back(self, learner_id: str, place: Sequence[int] | None) -> int:
+        """Frees a learner's leases, which it has trained up to a place. Returns their samples."""
+        holder = self.holders.pop(learner_id, None)
+        if holder is None:
+            return 0
+        trained = [] if place is None else list(holder.advance_to(*place))
+        return self._free_trained(trained) + self._return(holder, list(holder.leases))
+
+    def _free_trained(self, ranges: Sequence[DataRange]) -> int:
+        for trained in ranges:
+            first, last = overlapping(self._trained, trained)
+            for new in trained.without(self._trained[first:last]):
+                insort(self._trained, new)
+        del self._trained[:-_MAX_TRAINED_RANGES]
+        return self._set_free(ranges)
+
+    def _return(self, holder: Holder, lease_ids: Iterable[int]) -> int:
+        return self._set_free([holder.leases.pop(x).rest for x in lease_ids])
+
+    def _set_free(self, ranges: Iterable[DataRange]) -> int:
+        num_samples = 0
+        for returned in ranges:
+            self._free.give(returned)
+            num_samples += returned.num_samples
+        self._num_returned += num_samples
+        return num_samples
+
+    def why_lost(
+        self,
+        learner_id: str,
+        previous: Incarnation,
+        claims: Sequence[DataLease],
+        *,
+        longest: int,
+        has_missed: bool,
+    ) -> str | None:
+        """Does the part of `DataLeases.why_lost` that concerns this source.
+
+        ``longest`` bounds the samples of a claimed lease that no record lists; 0 allows none.
+        """
+        own = self.holders.get(learner_id)
+        own_leases = own.leases if own is not None and own.incarnation <= previous else {}
+        others = self._rests_of_others(learner_id, previous)
+        for claim in claims if has_missed else _unsettled(claims, own_leases):
+            known = own_leases.get(claim.lease_id)
+            if known is not None and known.lease.where != claim.where:
+                return f"lease {claim.lease_id} covers a different range"
+            if known is None:
+                why = self._why_not(others, claim, longest, has_missed)
+                if why is not None:
+                    return why
+        return None
+
+    def _rests_of_others(self, learner_id: str, previous: Incarnation) -> list[DataRange]:
+        """The unmerged ranges that others hold, in order."""
+        return sorted(
+            x.rest
+            for name, holder in self.holders.items()
+            if name != learner_id or holder.incarnation > previous
+            for x in holder.leases.values()
+        )
+
+    def _why_not(
+        self, rests: Sequence[DataRange], claim: DataLease, longest: int, has_missed: bool
+    ) -> str | None:
+        """Returns why an unknown lease cannot be claimed, or None if it can.
+
+        A range that is neither free nor leased is merged. Claiming it is harmless if no other
+        learner can have held it.
+        """
+        first, last = overlapping(rests, claim.where)
+        if first < last:
+            return f"another learner has a part of lease {claim.lease_id}"
+        free = self._free.common(claim.where)
+        if has_missed and free != [claim.where]:
+            return f"lease {claim.lease_id} may have been handed out again, and merged"
+        if not free:
+            return None
+        ahead = claim.lease_id - self._next_lease_id
+        longest = min(longest, self.length) if self.length else longest
+        is_within = claim.where.stop <= self.length if self.length else not claim.where.epoch
+        is_near = ahead < MAX_CLAIM_AHEAD and claim.where.num_samples <= longest and is_within
+        is_near = is_near and self._free.ahead(claim.where) <= MAX_CLAIM_AHEAD * longest
+        if is_near and len(free) == 1:
+            return None
+        return f"lease {claim.lease_id} is not known here"
+
+    def joined(
+        self,
+        learner_id: str,
+        incarnation: Incarnation,
+        previous: Incarnation | None,
+        claims: Sequence[DataLease],
+    ) -> int:
+        """Does the part of `DataLeases.joined` that concerns this source."""
+        before = self.holders.pop(learner_id, None)
+        newest = max((x.lease_id for x in claims), default=0)
+        num_returned = 0
+        holder = Holder(incarnation=incarnation, in_use=newest)
+        if before is not None:
+            # From an incarnation older than `previous`, keep only the leases that are claimed.
+            claimed = {x.lease_id for x in claims} if previous is not None else set()
+            kept = before.incarnation == previous
+            is_older = previous is not None and before.incarnation < previous
+            lost = [
+                x for x in before.leases if x > newest or not (kept or (is_older and x in claimed))
+            ]
+            if kept or is_older:
+                claims = _unsettled(claims, before.leases)
+            num_returned = self._return(before, lost)
+            holder.leases = before.leases
+        for claim in sorted(claims, key=lambda x: x.lease_id):
+            if claim.lease_id in holder.leases:
+                continue
+            for free in self._free.common(claim.where):
+                self._free.carve(free)
+                self._open(holder, DataLease(lease_id=claim.lease_id, where=free))
+        holder.leases = dict(sorted(holder.leases.items()))
+        if holder.leases:
+            self.holders[learner_id] = holder
+        return num_returned
+
+    # -- queries -----------------------------------------------------------------------------------
+
+    def has_leases(self, learner_id: str) -> bool:
+        """Whether a learner holds unmerged samples."""
+        return learner_id in self.holders and bool(self.holders[learner_id].leases)
+
+    def find_free(self, wanted: DataRange) -> list[DataRange]:
+        """Returns the parts of a range that are neither on lease nor merged, in order."""
+        return self._free.common(wanted)
+
+    @property
+    def source(self) -> DataSource:
+        """The name, length and seed."""
+        return DataSource(self.name, self.length, self.seed)
+
+    @property
+    def trained(self) -> tuple[DataRange, ...]:
+        """See `SourceRecord`."""
+        return tuple(self._trained)
+
+    @property
+    def record(self) -> SourceRecord:
+        """The whole state, for a round record."""
+        return SourceRecord(
+            name=self.name, seed=self.seed, data=self.data, leases=self.leases, trained=self.trained
+        )
+
+    @property
+    def data(self) -> DataRecord:
+        """The state of the data, for a round record."""
+        epoch, position = self._free.fresh
+        return DataRecord(
+            length=self.length,
+            epoch=epoch,
+            position=position,
+            next_lease_id=self._next_lease_id,
+            num_merged=self._num_merged,
+            num_returned=self._num_returned,
+            returned=self._free.returned,
+        )
+
+    @property
+    def leases(self) -> tuple[LeaseRecord, ...]:
+        """The leases that are not merged, for a round record."""
+        return tuple(
+            LeaseRecord(
+                learner_id=learner_id,
+                incarnation=holder.incarnation,
+                lease_id=x.lease.lease_id,
+                epoch=x.lease.where.epoch,
+                start=x.lease.where.start,
+                stop=x.lease.where.stop,
+                merged_to=x.merged_to,
+            )
+            for learner_id, holder in sorted(self.holders.items())
+            for x in holder.leases.values()
+        )
+
+    @property
+    def totals(self) -> DataTotals:
+        """The totals, in samples."""
+        epoch, position = self._free.fresh
+        holders = self.holders.values()
+        return DataTotals(
+            length=self.length,
+            issued=epoch * self.length + position,
+            merged=self._num_merged,
+            leased=sum(x.rest.num_samples for h in holders for x in h.leases.values()),
+            free=sum(x.num_samples for x in self._free.returned),
+            returned=self._num_returned,
+        )
+
+
+def _unsettled(claims: Sequence[DataLease], open_ids: Iterable[int]) -> list[DataLease]:
+    """Returns the claims from the holder's oldest open lease on.
+
+    A learner also claims the leases that it has used up. Leases are settled in order, and the
+    discarded samples of an older one may be free or have a new holder by now.
+    """
+    oldest = min(open_ids, default=0)
+    return [x for x in claims if x.lease_id >= oldest]

@@ -1,0 +1,73 @@
+"""The state of the leased data with which a run continues after a snapshot is restored."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from decoupled_diloco.values.versions import Incarnation
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.records import RoundRecord
+
+
+def resume_leases(
+    cut: RoundRecord, snapshot: str, term: int, participants: Mapping[str, Incarnation]
+) -> RoundRecord:
+    """Returns the snapshot's record with the leases of its participants; the others are freed."""
+    leases = _load(cut)
+    leases.restore_snapshot(snapshot, term, participants)
+    return _store(leases, cut)
+
+
+def skip_samples(cut: RoundRecord, num_samples: int) -> RoundRecord:
+    """Skips all that the unnamed source had leased at the snapshot, and so many further samples."""
+    data = cut.data.skipped_to(cut.data.num_issued + num_samples)
+    return replace(cut, data=data, leases=(), extensions=replace(cut.extensions, trained=()))
+
+
+def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
+    """Returns the snapshot's record without leases, and without the data that was trained since.
+
+    A sample is skipped if the newest record has it as merged, or as trained by a learner. Those
+    that learners only held in reserve are free again.
+    """
+    restored = _load(cut)
+    discarded = _load(newest)
+    for learner_id, account in newest.accounts.items():
+        discarded.restore_marks(learner_id, account.marks)
+    for leases in (restored, discarded):
+        for learner_id in leases.holders():
+            leases.free_leases(learner_id)
+    for name, later in discarded.sources.items():
+        earlier = restored.sources.get(name)
+        if earlier is None or earlier.length != later.length:
+            restored.begin_anew(later.source)
+            earlier = restored.sources[name]
+        # Samples that already waited for a second training at the snapshot are not at fault.
+        later.skip([part for x in later.trained for part in x.without(earlier.trained)])
+        # The snapshot is the further one if an earlier restore has gone back behind it.
+        behind, further = sorted((earlier, later), key=lambda source: source.data.num_issued)
+        for free in further.data.returned:
+            further.skip(free.without(behind.find_free(free)))
+        restored.sources[name] = further
+    return _store(restored, cut)
+
+
+def count_merged(record: RoundRecord) -> int:
+    """Returns the merged or skipped samples of all sources."""
+    return record.data.num_merged + sum(x.data.num_merged for x in record.extensions.sources)
+
+
+def _load(record: RoundRecord) -> DataLeases:
+    return DataLeases(
+        length=record.data.length,
+        lease_length=1,
+        record=record.data,
+        leases=record.leases,
+        extensions=record.extensions,
+    )
+
+
+def _store(leases: DataLeases, record: RoundRecord) -> RoundRecord:
+    extensions = leases.extend(record.extensions)
+    return replace(record, data=leases.record, leases=leases.leases, extensions=extensions)

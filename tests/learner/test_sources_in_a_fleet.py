@@ -1,0 +1,97 @@
+"""Scripts declare sources and seeds to a real leader, which records them."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from torch.utils.data import ConcatDataset, DataLoader
+
+from decoupled_diloco.errors import UsageError
+from diloco_fleet.view.data_view import data_lines
+from learner_client.data.order import SampleOrder
+from learner_client.integrations.loading import FleetBatchSampler
+from synchronizer_server.leader.status import status_message
+from synchronizer_server.node.branch import branch_stores
+from tests.learner.checkpoint.test_restarts_in_a_fleet import Script
+from tests.learner.test_changing_sites import LEASES, LENGTH, Site, hub_in
+
+pytestmark = pytest.mark.asyncio
+
+
+async def draw(site, length, size=4, **options):
+    return await asyncio.to_thread(
+        next, iter(FleetBatchSampler(site.learner, length, size, **options))
+    )
+
+
+@pytest.mark.parametrize("data_length", [0, LENGTH])
+async def test_a_site_follows_the_seed_that_another_has_just_recorded(
+    tmp_path, caplog, data_length
+):
+    async with (
+        hub_in(tmp_path, replace(LEASES, data_length=data_length)) as hub,
+        Site(hub, tmp_path) as first,
+        Site(hub, tmp_path, "b") as second,
+    ):
+        await draw(first, LENGTH, seed=-(2**70))
+        batch = await draw(second, LENGTH, seed=1)
+        start = second.learner.data.progress.position
+    order = SampleOrder(LENGTH, epoch=0, seed=-(2**70))
+    assert batch == [order[start + i] for i in range(4)]
+    assert "b: SEED_DIFFERS: this script's seed is 1" in caplog.text
+
+
+async def test_a_branch_keeps_the_sources_and_seeds_and_may_add_more(tmp_path, caplog):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path, loader="sampler") as parent:
+        trained = await draw(parent, {"web": 400}, 100, seed=3)
+        await parent.train_until(lambda: hub.engine.core.state.data.totals.merged)
+        await parent.snapshot()
+        assert "(0.25 epochs), (unnamed)" in data_lines(status_message(hub.engine, {}))[1]
+    folder = tmp_path / "branch"
+    source = tmp_path / "snapshots"
+    branch_stores(
+        [folder / "store"], LEASES.run_id, folder / "snapshots", source=source, choice="latest"
+    )
+    async with hub_in(folder, LEASES) as hub, Site(hub, folder) as site:
+        rest = await draw(site, {"web": 400, "math": 50}, 300, weights={"web": 1})
+        assert sorted(trained + rest) == list(range(400))
+        assert sorted(await draw(site, {"math": 50}, 50)) == list(range(50))
+        await draw(site, LENGTH, seed=9)
+        with pytest.raises(UsageError, match="'web' has 400 samples in this run, and 401 here"):
+            await draw(site, {"web": 401})
+    assert "with seed 3" in caplog.text
+    assert "seed is 9" in caplog.text
+
+
+async def test_unnamed_stages_are_quiet_until_they_take_turns(tmp_path, caplog):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        await draw(site, LENGTH)
+        assert sorted(await draw(site, 70, 70)) == list(range(70))
+        assert "SOURCES_UNNAMED" not in caplog.text
+        await draw(site, LENGTH)
+        assert "are drawn from in turn" in caplog.text
+
+
+async def test_a_new_run_begins_long_data_without_computing_its_order(tmp_path, monkeypatch):
+    monkeypatch.delattr("learner_client.data.order._PagedRandperm")
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        for length in (250_000_000, 10**12):
+            assert max(await draw(site, length, 64)) > length // 2
+
+
+async def test_a_thousand_sources_fit_a_concat_dataset_and_more_are_refused(tmp_path):
+    sources = {f"part-{i}": [i] * (100 + i) for i in range(1000)}
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        sampler = FleetBatchSampler(site.learner, sources, 2000, weights=dict.fromkeys(sources, 1))
+        loader = DataLoader(ConcatDataset(sources.values()), batch_sampler=sampler)
+        counts = (await asyncio.to_thread(next, iter(loader))).bincount(minlength=1000)
+        assert 1 <= counts.min() <= counts.max() <= 3
+        with pytest.raises(UsageError, match="1025 data sources, and the limit is 1024"):
+            await draw(site, {f"more-{i}": 9 for i in range(25)})
+
+
+async def test_a_wait_that_would_block_the_event_loop_is_refused(tmp_path):
+    async with hub_in(tmp_path, LEASES) as hub, Script(hub, tmp_path) as script:
+        with pytest.raises(UsageError, match="draw the batches in a thread"):
+            next(iter(FleetBatchSampler(script.learner, {"web": 100}, 4)))
+        assert len(await draw(script, {"web": 100})) == 4

@@ -1,0 +1,109 @@
+"""Mixtures and large batches in virtual time, judged by the samples in the model."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from learner_client.data.mixture import Mixture
+from synchronizer_server.core import events
+from synchronizer_server.leader.status import data_status
+from tests.simulation.test_account import samples_in_model
+from tests.support.marked_fleet import Site, marked_fleet
+from tests.support.tiers import for_release
+
+H = 12
+LEASES = {"data_mode": "leases", "sync_interval": H}
+LENGTHS = {"web": 10**12, "code": 50_000, "books": 900, "math": 20_000}
+WEIGHTS = {"web": 0.6, "code": 0.25, "books": 0.15, "math": 0}
+
+
+def make_mixture():
+    mixture = Mixture(LENGTHS)
+    mixture.set_weights(WEIGHTS)
+    return mixture
+
+
+def split(samples):
+    samples = np.array(samples)
+    numbers = np.searchsorted(np.cumsum(list(LENGTHS.values())), samples, side="right")
+    return {name: samples[numbers == i].tolist() for i, name in enumerate(LENGTHS)}
+
+
+def shares_of(samples):
+    return {name: len(own) / len(samples) for name, own in split(samples).items()}
+
+
+@pytest.mark.parametrize("seed", [1, *for_release(*range(2, 12))])
+def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
+    mixture = make_mixture()
+    sites = Site(1, 32, mixture=mixture), Site(2.5, 20, mixture=mixture)
+    with marked_fleet(*sites, seed=seed, **LEASES) as fleet:
+        fleet.run_to(2.5)
+        fleet.restart(fleet.learners[1], 20)
+        fleet.run_to(5)
+        fleet.restart(fleet.leader(), 5)
+        fleet.run_to(7)
+        fleet.add_site(Site(1.5, 7, mixture=mixture))
+        fleet.run_to(9)
+        fleet.restart(fleet.learners[0], 2)
+        fleet.run_to(14)
+        samples = samples_in_model(fleet)
+        status = data_status(fleet.engine.core.state)
+        assert fleet.engine.core.state.term > 1
+        assert fleet.merged_share("l2") > 0.5
+    assert shares_of(samples) == pytest.approx(WEIGHTS, abs=0.002)
+    assert {x.name: x.share for x in status.sources} == pytest.approx(WEIGHTS, abs=0.002)
+    assert status.sources[2].epochs > 1
+    num_faults = 3
+    for name, own in split(samples).items():
+        first_epoch = own[: LENGTHS[name]]
+        assert len(first_epoch) - len(set(first_epoch)) <= num_faults * H * 32 * WEIGHTS[name]
+    assert len(set(split(samples)["books"])) == LENGTHS["books"]
+
+
+def test_new_weights_apply_at_once_and_a_failover_repeats_nothing():
+    mixture = make_mixture()
+    with marked_fleet(*[Site(batch=16, mixture=mixture)] * 2, **LEASES) as fleet:
+        fleet.run_to(2)
+        num_before = len(fleet.steps)
+        mixture.set_weights(annealing := {"web": 0.2, "code": 0, "books": 0, "math": 0.8})
+        fleet.run_to(2.5)
+        fleet.restart(fleet.leader(), 5)
+        fleet.run_to(5)
+        samples = samples_in_model(fleet)
+        totals = fleet.engine.core.state.data.totals_by_source()
+    assert shares_of(samples[16 * num_before :]) == pytest.approx(annealing, abs=0.005)
+    assert max(Counter(samples).values()) == 1
+    assert totals["code"].merged == len(split(samples)["code"]), "an ended stage is settled"
+
+
+def test_a_drained_sites_samples_are_free_at_once_and_trained_after_the_reserve():
+    mixture = make_mixture()
+    with marked_fleet(*[Site(batch=64, mixture=mixture)] * 2, **LEASES) as fleet:
+        fleet.run_to(1)
+        state = fleet.engine.core.state
+        lost = next(x.samples for x in reversed(fleet.steps) if x.learner_id == "l1")
+        fleet.learners[1].kill()
+        fleet.engine.handle(events.LearnerDrained(learner_id="l1", reason="for good"))
+        incarnation = state.roster.find("l1").incarnation
+        fleet.engine.handle(
+            events.LearnerLeft(learner_id="l1", incarnation=incarnation, reason="drain")
+        )
+        assert state.data.holders() == ["l0"]
+        num_before = len(fleet.steps)
+        fleet.run_to(8)
+    assert set(lost) <= {x for step in fleet.steps[num_before:] for x in step.samples}
+
+
+@pytest.mark.parametrize("step_s", [0.05, *for_release(0.15, 0.4)])
+def test_a_site_150_ms_away_does_not_wait_for_batches_of_8192(step_s):
+    site = Site(step_s, batch=64, lease_s=0.15)
+    with marked_fleet(site, **LEASES) as fleet:
+        fleet.run_to(0.5)
+        site.batch = 8192
+        fleet.run_to(2)
+        data = fleet.learners[0].learner.data
+        num_waits = data.status.num_waits
+        fleet.run_to(4)
+        assert (data.status.num_waits, data.status.num_lost) == (num_waits, 0)
