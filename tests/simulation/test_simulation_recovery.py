@@ -21,7 +21,8 @@ def too_rare(counts: Counter[str], least: int) -> list[str]:
 def test_no_invariant_is_broken(tmp_path):
     """Stops at the first seed with which every event has occurred twice."""
     counts = Counter()
-    for seed in range(10):
+    # Few seeds hit a recovery. The first two suffice until a change shifts their timing.
+    for seed in (0, *range(12, 42)):
         counts += run_recovery_seed(seed, tmp_path / str(seed))
         if not too_rare(counts, 2):
             break
