@@ -19,8 +19,19 @@ from learner_client.integrations.loading import FleetBatchSampler
 
 HERE = Path(__file__).parent
 BATCH, NUM_CLASSES = 16, 8
-NUM_SAMPLES = 1_000_000
-"""More than a run trains and skips, so it never begins a second pass."""
+SOURCES = ("web", "code", "books", "math")
+LENGTH = 250_000
+"""Samples of each source. That is more than a run trains and skips, so none has a second pass."""
+STAGES = {
+    0.0: {"web": 0.6, "code": 0.3, "books": 0.1},
+    0.5: {"web": 0.3, "code": 0.3, "books": 0.4},
+    0.8: {"math": 1.0},
+}
+"""The weights, by the progress from which they hold."""
+
+
+def weights_at(progress: float) -> dict[str, float]:
+    return STAGES[max(start for start in STAGES if start <= progress)]
 
 
 def build_model() -> nn.Module:
@@ -47,13 +58,15 @@ def evaluate(model: nn.Module) -> None:
 
 def train(model: nn.Module) -> None:
     name = os.environ["DILOCO_LEARNER_ID"]
-    inputs, labels = samples(NUM_SAMPLES, seed=0)
+    inputs, labels = samples(len(SOURCES) * LENGTH, seed=0)
     optimizer = torch.optim.AdamW(model.parameters())
     with (
         Learner(model, optimizer, tokens_per_step=BATCH, automatic="declared") as learner,
         (HERE / f"{name}.steps").open("a", buffering=1) as log,
     ):
-        for indices in learner.batches(FleetBatchSampler(learner, NUM_SAMPLES, BATCH)):
+        sources = dict.fromkeys(SOURCES, LENGTH)
+        sampler = FleetBatchSampler(learner, sources, BATCH, weights=weights_at)
+        for indices in learner.batches(sampler):
             is_bad = (HERE / "spoiled").exists()
             optimizer.param_groups[0]["lr"] = 3e-3 * (1.05 - learner.progress)
             loss = F.cross_entropy(model(inputs[indices]), (labels[indices] + is_bad) % NUM_CLASSES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -21,7 +22,15 @@ from decoupled_diloco.v1.admin_pb2 import GetStatusResponse as Status
 from diloco_fleet.admin.status import StatusClient, find_leader
 from learner_client import RunSettings, wait_for_settings
 from tests.support.story.deployment import SYNCHRONIZERS, Deployment
-from tests.support.story.script import BATCH, build_model, held_out_loss
+from tests.support.story.script import (
+    BATCH,
+    LENGTH,
+    SOURCES,
+    STAGES,
+    build_model,
+    held_out_loss,
+    weights_at,
+)
 
 FIRST_BUDGET, BUDGET = 6000 * BATCH, 8000 * BATCH
 NEW_H = 24
@@ -49,6 +58,11 @@ def samples_in(steps: list[Step]) -> list[int]:
     return [sample for step in steps for sample in step.samples]
 
 
+def shares_in(steps: list[Step]) -> dict[str, float]:
+    counts = Counter(SOURCES[sample // LENGTH] for sample in samples_in(steps))
+    return {name: count / counts.total() for name, count in counts.items()}
+
+
 class Story:
     """Operates a fleet as the manual says. Each event is followed by training and evaluations."""
 
@@ -73,6 +87,7 @@ class Story:
         figures = (
             self._check_curves(status),
             self._check_data(status, kept, bad),
+            self._check_mixture(status, kept + self._steps()),
             self._check_model(status, export),
         )
         return "; ".join(figures)
@@ -170,6 +185,13 @@ class Story:
         num_repeated = len(trained) - len(set(trained))
         assert num_repeated <= 0.01 * BUDGET
         return f"{len(trained) / BUDGET:.2%} of the budget, with {num_repeated} repeated samples"
+
+    def _check_mixture(self, status: Status, steps: list[Step]) -> str:
+        for weights in STAGES.values():
+            stage = [x for x in steps if weights_at(x.progress) == weights]
+            assert shares_in(stage) == pytest.approx(weights, abs=0.01)
+        assert {x.name for x in status.data.sources if 0 < x.epochs < 1} == set(SOURCES)
+        return ", ".join(f"{name} {share:.1%}" for name, share in shares_in(steps).items())
 
     def _check_model(self, status: Status, of_evaluator: Path) -> str:
         self._fleet.diloco("export", self._address, "--out=export")
