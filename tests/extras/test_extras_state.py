@@ -123,8 +123,7 @@ def test_a_loader_that_resumes_drops_no_leased_samples(serve, lines):
         taken = numbers(before, 4)
         after.load_state_dict(before.state_dict())
         assert sorted(taken + numbers(after, 6)) == list(range(20))
-        with pytest.raises(UsageError, match="data_length = 21"):
-            numbers(sampled(learner, 21), 1)
+        assert sorted(numbers(sampled(learner, 18), 9)) == list(range(18)), "a source of its own"
         with pytest.raises(UsageError, match="no indices to lease"):
             next(iter(ShardedStream(lines, learner, samples_per_step=2)))
 

@@ -197,7 +197,7 @@ async def test_named_sources_are_leased_idempotently_and_keep_earlier_learners_o
         ]
     for error in (
         await refused(fleet, request_of(old, "1")),
-        await refusal(FakeLearner(fleet, "c").join()),
+        await refusal(FakeLearner(fleet, "c").join(knows_sources=False)),
     ):
         assert error.reason is Reason.PROTOCOL_MISMATCH
         assert "named data sources" in error.message
@@ -225,9 +225,7 @@ async def test_claims_give_a_new_leader_a_source_and_unknown_extensions_survive(
     async with serving(settings=settings, store=store) as fleet:
         again = FakeLearner(fleet, "a")
         claims = pb.SourceLeases(source=WEB, leases=[pb.DataLease(lease_id=1, stop=30)])
-        await again.join(
-            previous_incarnation=learner.incarnation, knows_sources=True, source_leases=[claims]
-        )
+        await again.join(previous_incarnation=learner.incarnation, source_leases=[claims])
         assert WEB in again.joined.sources
         assert core_of(fleet).data.totals_by_source()["web"].leased == 30
         assert core_of(fleet).data.extend(core_of(fleet).extensions).unknown == {"later": "[1]"}
