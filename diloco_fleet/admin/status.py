@@ -217,6 +217,19 @@ class StatusClient:
         assert run is not None, "any answer will do"
         return int(run.settings.sync_interval)
 
+    def recipe(self) -> str:
+        """Returns the run's recipe as the first synchronizer that answers serves it.
+
+        Raises:
+            DilocoError: UNAVAILABLE, or CONFIG_INVALID if the settings cannot be read.
+        """
+        # Imported late, because the codecs would slow down the start of `diloco status`.
+        from decoupled_diloco.rpc.settings_proto import settings_from_proto
+
+        run = self._run(lambda _: True)
+        assert run is not None, "any answer will do"
+        return settings_from_proto(run.settings).recipe
+
     def _run(
         self, will_do: Callable[[admin_pb2.GetRunResponse], bool]
     ) -> admin_pb2.GetRunResponse | None:

@@ -95,6 +95,10 @@ class Injector(ABC):
     def sync_interval(self) -> int | None:
         """Returns the configured H; None if it is unknown."""
 
+    @abstractmethod
+    def recipe(self) -> str | None:
+        """Returns the name of the run's recipe; None if it is unknown."""
+
 
 def refuse_impossible(injector: Injector, scenario: Scenario) -> None:
     """Rejects faults that the injector or its fleet does not support, before anything starts.

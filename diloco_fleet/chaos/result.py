@@ -37,6 +37,7 @@ class Result:
         begin: Unix time of the steady state, or of the start if the fleet never became steady.
         end: Unix time of the end.
         spikes: a message for each loss spike, which names the fault before it.
+        recipe: the recipe of the fleet's run; None if no synchronizer answered.
     """
 
     scenario: Scenario
@@ -52,6 +53,7 @@ class Result:
     begin: float
     end: float
     spikes: tuple[str, ...] = ()
+    recipe: str | None = None
 
     @property
     def recovery_s(self) -> dict[str, float | None]:
@@ -69,6 +71,7 @@ class Result:
             "scenario": self.scenario.name,
             "about": self.scenario.about,
             "injector": self.injector,
+            "recipe": self.recipe,
             "seed": self.seed,
             "duration_s": self.scenario.duration_s,
             "verdict": str(self.verdict),
@@ -121,8 +124,9 @@ def write_result(folder: Path, result: Result) -> None:
 def markdown(result: Result) -> str:
     """Returns the content of ``chaos.md``."""
     scenario = result.scenario
+    recipe = escaped(result.recipe or "unknown")
     lines = [f"# {escaped(scenario.name)}: {result.verdict}", "", escaped(scenario.about), ""]
-    lines += [f"Injector {result.injector}, seed {result.seed}."]
+    lines += [f"Injector {result.injector}, recipe {recipe}, seed {result.seed}."]
     lines += [f"It ended early: {escaped(result.stopped)}."] if result.stopped else []
     lines += [f"**Loss spike** {escaped(what)}." for what in result.spikes]
     lines += [f"**Not healed**: {escaped(what)}." for what in result.unhealed]
@@ -176,7 +180,8 @@ def figure_rows(figures: Figures) -> list[tuple[str, str]]:
 
 def summary_lines(result: Result) -> list[str]:
     """Returns the summary for the terminal."""
-    lines = [f"{name:<16}{value}" for name, value in figure_rows(result.figures)]
+    rows = [("recipe", result.recipe or "unknown"), *figure_rows(result.figures)]
+    lines = [f"{name:<16}{value}" for name, value in rows]
     lines += [
         f"{'holds ' if check.holds else 'BROKEN'}  {check.name}: {check.found} ({check.wanted})"
         for check in result.checks

@@ -102,6 +102,7 @@ def run_scenario(
     result = Result(
         scenario=scenario,
         injector=injector.name,
+        recipe=injector.recipe(),
         seed=seed,
         verdict=verdict,
         stopped=conductor.stopped,

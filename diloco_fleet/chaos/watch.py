@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 import grpc
 
@@ -25,6 +25,8 @@ LOOK_S: Final = 0.25
 """Time between two polls."""
 
 _END_S: Final = 10.0
+
+T = TypeVar("T")
 
 
 class Watch:
@@ -68,9 +70,16 @@ class Watch:
 
     def sync_interval(self) -> int | None:
         """Asks the synchronizers for the configured H. Returns None if none answers."""
+        return self._ask(StatusClient.sync_interval)
+
+    def recipe(self) -> str | None:
+        """Asks the synchronizers for the run's recipe. Returns None if none answers."""
+        return self._ask(StatusClient.recipe)
+
+    def _ask(self, question: Callable[[StatusClient], T]) -> T | None:
         client = StatusClient(",".join(self._addresses.values()), self._security)
         with closing(client), suppress(DilocoError):
-            return client.sync_interval()
+            return question(client)
         return None
 
     def _look(self, name: str, client: StatusClient) -> None:

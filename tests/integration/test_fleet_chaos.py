@@ -24,6 +24,7 @@ ready_s = 150
 learners = 3
 standby = true
 [fleet.run]
+recipe = "fast"
 num_fragments = 4
 sync_interval = 4
 [fleet.trainer]
@@ -84,7 +85,8 @@ def test_a_scenario_injects_heals_and_judges(
     )
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads((out / "chaos.json").read_text())
-    assert result["verdict"] == "passed"
+    assert (result["verdict"], result["recipe"]) == ("passed", "fast")
+    assert "recipe fast (as given)" in done.stdout
     struck = {strike["fault"]: strike for strike in result["strikes"] if strike["on"] == ""}
     [donor] = [strike for strike in result["strikes"] if strike["on"] == "mid_recovery"]
     assert donor["targets"] in ([["learner-0"]], [["learner-2"]])

@@ -247,6 +247,10 @@ class DockerInjector(Injector):
         """See `Injector.sync_interval`."""
         return self._watch.sync_interval()
 
+    def recipe(self) -> str | None:
+        """See `Injector.recipe`."""
+        return self._watch.recipe()
+
     def _start_redis(self) -> None:
         call_engine(self._fleet.container(REDIS).start, REDIS)
 

@@ -314,6 +314,10 @@ class KubernetesInjector(Injector):
         """See `Injector.sync_interval`."""
         return self._watch.sync_interval()
 
+    def recipe(self) -> str | None:
+        """See `Injector.recipe`."""
+        return self._watch.recipe()
+
 
 def _terminate_pod(kind: FaultKind, cluster: Cluster, pod: Object) -> None:
     if kind is FaultKind.EVICT:

@@ -111,6 +111,10 @@ class _Processes(Injector):
         expected = self._resolved.run.value.sync_interval
         return int(begun_in(self._fleet.files).get("sync_interval", expected))
 
+    def recipe(self) -> str:
+        """See `Injector.recipe`."""
+        return self._resolved.run.value.recipe
+
 
 class ProcessInjector(_Processes):
     """Starts the fleet that a scenario asks for.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 import threading
 import time
@@ -146,6 +147,8 @@ class OwnFleet:
         with new_run(root) as files:
             self.files = files
             self.resolved = with_corpus(files, resolved)
+            # A scenario has no flags, so the remedy names its key.
+            echo(re.sub(r"--recipe (\w+)", r'recipe = "\1" in [fleet.run]', resolved.recipe))
             for note in self.resolved.notes:
                 echo(note)
             self.plan = make_plan(self.resolved, files, {**os.environ, **faults(files)})

@@ -19,16 +19,18 @@ import pytest
 from click.testing import CliRunner
 from kubernetes.config import kube_config
 
+from decoupled_diloco.rpc.settings_proto import settings_to_proto
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 from diloco_fleet.chaos.kubernetes.pods import FROZEN
 from diloco_fleet.chaos.kubernetes.policies import CUT
 from diloco_fleet.commands import chaos
 from tests.support.chaos.fake_cluster import FakeCluster, serving, write_config
+from tests.support.run_settings import run_settings
 
 pytestmark = pytest.mark.integration
 
 NUM_LEARNERS = 3
-SETTINGS = types_pb2.RunSettings(sync_interval=8)
+SETTINGS = settings_to_proto(run_settings(sync_interval=8))
 _ROUND_S = 0.1
 SCENARIO = """\
 about = "Everything that pods can be done, one after the other."
@@ -230,6 +232,7 @@ def test_a_scenario_of_everything_runs_to_its_verdict(
         raise result.exception
     said = json.loads((tmp_path / "result/chaos.json").read_text())
     assert said["verdict"] == "passed", result.output
+    assert said["recipe"] == "fast"
     assert result.return_value == 0, result.output
     assert len(said["strikes"]) == 6
     assert {"KILL", "STOP", "CONT"} <= {word for _, command in fake.executed for word in command}

@@ -60,7 +60,20 @@ def test_shipped_scenarios_can_be_run(name: str, short: bool) -> None:
     scenario = load_scenario(name, short=short)
     assert draw_schedule(scenario, 0)
     assert scenario.steady.rounds_lost == 0
-    resolve_shape(scenario.fleet, "test", {})
+    run = resolve_shape(scenario.fleet, "test", {}).run.value
+    usual = resolve_shape(parse(GOOD).fleet, "test", {}).run.value
+    assert (run.recipe, run.outer_optimizer) == (usual.recipe, usual.outer_optimizer)
+
+
+def test_an_own_scenario_that_gives_an_interval_and_no_recipe_is_classic() -> None:
+    shape = parse(GOOD + "[fleet.run]\nsync_interval = 8\n").fleet
+    assert resolve_shape(shape, "test", {}).run.value.recipe == "classic"
+
+
+def test_a_variable_selects_the_recipe_of_a_shipped_scenario() -> None:
+    shape = load_scenario("leader-kill", short=True).fleet
+    run = resolve_shape(shape, "test", {"DILOCO_RECIPE": "classic"}).run.value
+    assert (run.recipe, run.codec_up) == ("classic", "bf16")
 
 
 def test_every_shipped_file_has_a_name_that_is_known() -> None:

@@ -200,3 +200,6 @@ class FakeInjector(Injector):
 
     def sync_interval(self) -> int:
         return 8
+
+    def recipe(self) -> str:
+        return "fast"
