@@ -65,7 +65,7 @@ def synchronizer(store: Path, **settings: object) -> Iterator[str]:
     """Starts ``diloco-synchronizer serve`` for a short run and yields its address."""
     address = f"127.0.0.1:{free_ports(0)[0]}"
     short = {"num_learners": 1, "total_global_steps": 40, "num_fragments": 4, "sync_interval": 8}
-    flags = {"address": address, "store": store, **short, **settings}
+    flags = {"address": address, "store": store, "recipe": "fast", **short, **settings}
     command = [sys.executable, "-m", "synchronizer_server.cli", "serve"]
     command += [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
     with subprocess.Popen(command) as process:

@@ -27,7 +27,7 @@ class Hub(Process):
     def __init__(self, stack: ExitStack, stem: Path, **settings: object) -> None:
         self.address = settings.setdefault("address", f"127.0.0.1:{free_ports(0)[0]}")
         self.store = settings.setdefault("store", stem / "store")
-        settings.setdefault("recipe", "classic")
+        settings.setdefault("recipe", "fast")
         flags = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items()]
         super().__init__(stack, [*SYNCHRONIZER, "serve", *flags], stem, cwd=stem.parent)
 

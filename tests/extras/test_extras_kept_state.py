@@ -26,7 +26,7 @@ pytestmark = [
 ]
 
 SETTINGS = """
-run = {sync_interval = 6, total_global_steps = 0}
+run = {recipe = "fast", sync_interval = 6, total_global_steps = 0}
 fleet = {device = "cpu", pace = 0.05}
 """
 TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node=2")

@@ -201,7 +201,8 @@ def test_a_prepared_run_keeps_its_model(tmp_path, prepare):
 def test_a_fleet_continues_a_model_on_parquet(tmp_path):
     source, _ = save(tmp_path / "source")
     parquet.write_table(pyarrow.table({"body": [TEXT] * 40}), data := tmp_path / "a.parquet")
-    flags = "--learners 2 --global-steps 24 --num-fragments 4 --sync-interval 4 --device cpu"
+    flags = "--learners 2 --global-steps 24 --device cpu"
+    flags += " --recipe fast --num-fragments 4 --sync-interval 4"
     flags += " --sequence-length 16 --learning-rate 1e-2 --text-field body"
     command = ["-m", "diloco_fleet.cli", "run", "--run-dir", tmp_path / "run", *flags.split()]
     with python([*command, "--init-from", source, "--data", data]) as launcher:

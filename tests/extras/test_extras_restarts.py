@@ -439,7 +439,7 @@ def test_a_killed_island_trains_its_scripts_own_length(library, data, tmp_path):
     script = str(Path(__file__).with_name("killed_script.py")), library, data, str(tmp_path)
     torchrun = sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"
     flags = "--learners=1", f"--integration={library}", "--sync-interval=4", "--pace=0.05"
-    flags += (f"--automatic={'all' if data == 'stream' else 'declared'}",)
+    flags += ("--recipe=fast", f"--automatic={'all' if data == 'stream' else 'declared'}")
     with contextlib.closing(
         Fleet(tmp_path, *flags, "--", *torchrun, *script, settings="")
     ) as fleet:

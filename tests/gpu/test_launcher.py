@@ -27,7 +27,7 @@ def test_a_run_completes_without_a_restart(on_standin, program, tmp_path, monkey
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
     for name, value in standin.variables(on_standin.hazard_log).items():
         monkeypatch.setenv(name, value)
-    short = "--global-steps=12", "--num-fragments=4", "--sync-interval=4"
+    short = "--recipe=fast", "--global-steps=12", "--num-fragments=4", "--sync-interval=4"
     with ExitStack() as stack:
         start_run(stack, tmp_path / "run", *short, *program).finish()
     report = json.loads((tmp_path / "run/report.json").read_text())

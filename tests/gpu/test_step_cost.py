@@ -24,7 +24,7 @@ from tests.support.devices import TEST_DEVICE
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 LAYERS = 24
-RUN = {"recipe": "fast", "num_learners": 1, "num_fragments": LAYERS, "sync_interval": LAYERS}
+RUN = {"num_learners": 1, "num_fragments": LAYERS, "sync_interval": LAYERS}
 WIDTH = 2048 if TEST_DEVICE == "cuda" else 512
 BATCH = 8
 BUSY_S = 0.2

@@ -89,7 +89,7 @@ def run_fleet(kind, num_ranks, meeting, fleet):
         *("-m", "synchronizer_server.cli", "serve", f"--address={Address(own_host, port)}"),
         *(f"--store={folder / 'store'}", f"--total-global-steps={ROUNDS}", "--sync-interval=4"),
         *("--num-fragments=4", "--strategy=balanced", "--codec-up=fp32", "--codec-down=fp32"),
-        "--num-learners=1",
+        *("--recipe=fast", "--num-learners=1"),
     ]
     torchrun = [
         *("-m", "torch.distributed.run", f"--nnodes={nodes.count}", f"--node-rank={nodes.index}"),

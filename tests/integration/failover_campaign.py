@@ -152,7 +152,7 @@ def start(folder: Path, num_learners: int, pace: float) -> Fleet:
     return Fleet(
         folder,
         *("--learners", str(num_learners), "--global-steps", "0", "--pace", str(pace)),
-        *("--replication", "one", "--evaluate-every", "1000", "--recipe", "fast"),
+        *("--replication", "one", "--evaluate-every", "1000"),
         settings=small() + "max_restarts = 1000000\nrestart_wait_s = 0.5\n",
         standby=True,
     )

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.release]
 
 SETTINGS = """
 [run]
+recipe = "fast"
 num_fragments = 2
 overlap = 1
 sync_interval = 2

@@ -15,7 +15,7 @@ from tests.support.fleet.island_script import ISLAND
 
 pytestmark = pytest.mark.integration
 
-SETTINGS = "[run]\nnum_fragments = 3\nsync_interval = 6\n[fleet]\npace = 0.02\n"
+SETTINGS = "[run]\nrecipe = 'fast'\nnum_fragments = 3\nsync_interval = 6\n[fleet]\npace = 0.02\n"
 SCRIPT = """
 import torch
 from learner_client import Learner

@@ -12,7 +12,7 @@ from tests.support.fleet.harness import Fleet
 
 pytestmark = [pytest.mark.integration, pytest.mark.release]
 
-SETTINGS = "[run]\nnum_fragments = 3\nsync_interval = 6\n[fleet]\npace = 0.05\n"
+SETTINGS = "[run]\nrecipe = 'fast'\nnum_fragments = 3\nsync_interval = 6\n[fleet]\npace = 0.05\n"
 SCRIPT = """
 import os, sys, torch
 from learner_client import Learner

@@ -42,7 +42,7 @@ def test_a_deployment_with_an_owner_trains_and_survives_its_loss(tmp_path):
             *("leader", "synchronizer_server.cli", "serve", "--address", leader),
             *("--store", "store", "--journal", "journal.jsonl", "--key-file", "key"),
             *("--num-learners", 1, "--num-fragments", 3, "--sync-interval", 3),
-            *("--http-address", page),
+            *("--recipe", "fast", "--http-address", page),
         )
         owner = start(
             *("owner", "synchronizer_server.cli", "own", "--address", address),

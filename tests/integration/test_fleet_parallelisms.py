@@ -35,7 +35,7 @@ def test_all_three_contribute_to_every_round_and_end_with_the_same_weights(tmp_p
             *("--store", "store", "--journal", "journal.jsonl", "--push-floor-s", 30),
             *("--num-learners", 3, "--quorum", 3, "--total-global-steps", GLOBAL_STEPS),
             *("--num-fragments", 3, "--sync-interval", 6, "--strategy", "sub-tensor"),
-            *("--outer-learning-rate", 1, "--outer-momentum", 0.3),
+            *("--recipe", "fast", "--outer-learning-rate", 1, "--outer-momentum", 0.3),
         )
         torchrun = "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"
         learners = [start("single", text_script.__name__, "single")] + [

@@ -65,13 +65,12 @@ def test_a_snapshot_restores_a_run_that_has_lost_a_shard_in_every_replica(tmp_pa
         assert "DIGEST_MISMATCH" not in fleet.files.log_of("learner-0").read_text()
 
 
-@pytest.mark.parametrize(
-    "outer", [(), ("--outer-optimizer", "isoloco-wide")], ids=["default", "wide"]
-)
-def test_the_shipped_trainer_finishes_exports_and_replays(tmp_path, outer):
+@pytest.mark.parametrize("recipe", ["fast", "classic"])
+def test_the_shipped_trainer_finishes_exports_and_replays(tmp_path, recipe):
     """Each of this model's fragments has two slabs, so two of the three shards merge a round."""
     flags = ("--shards", "3", "--preset", "mini", "--learners", "2", "--global-steps", "16")
-    with closing(Fleet(tmp_path, *flags, *outer, "--pace", "0.1", settings=small(4))) as fleet:
+    flags += ("--recipe", recipe, "--pace", "0.1")
+    with closing(Fleet(tmp_path, *flags, settings=small(4))) as fleet:
         assert fleet.wait() == 0, fleet.text()
         assert (fleet.report()["problems"], fleet.report()["rounds_lost"]) == ([], 0)
         evaluated = load_file(fleet.files.model / "model.safetensors")

@@ -36,7 +36,7 @@ def test_run_with_sites_outlives_a_relay_and_replays_bit_for_bit(tmp_path):
         return next((x["sites"][site][0] for x in reversed(fleet.rounds())), 0)
 
     flags = ["--sites", "2", "--learners", "4", "--quorum", "4", "--global-steps", "0"]
-    flags += ["--codec-up", "int4", "--codec-down", "int4", "--error-feedback", "--pace", "0.2"]
+    flags += ["--error-feedback", "--pace", "0.2"]
     with closing(Fleet(tmp_path, *flags, settings=small(4))) as fleet:
         fleet.wait_until(lambda: sums_of("site-0") and sums_of("site-1") > 1, "sums of both sites")
         killed_at = fleet.kill("relay-1")
@@ -84,7 +84,7 @@ def test_island_and_single_process_share_a_relay_through_a_failover_with_tls(tmp
 
     flags = {"num_learners": 2, "quorum": 2, "num_fragments": 3, "sync_interval": 6, "sites": 1}
     flags |= {"shards": 2, "standby": True, "total_global_steps": 45, "device": "cpu"}
-    flags |= {"codec_up": "int4", "codec_down": "int4", "command": (sys.executable, str(SCRIPT))}
+    flags |= {"recipe": "fast", "command": (sys.executable, str(SCRIPT))}
     files, authority = RunFiles(tmp_path / "run"), Authority(tmp_path)
     resolved = resolve(flags, {}, None, default_run_id="run")
     files.root.mkdir()

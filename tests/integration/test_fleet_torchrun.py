@@ -37,6 +37,7 @@ settle_s = 120
 learners = 2
 standby = false
 [fleet.run]
+recipe = "fast"
 sync_interval = 4
 [fleet.fleet]
 pace = 0.1

@@ -14,7 +14,7 @@ from tests.support.fleet.replaying import assert_replays, said
 
 ON_EVERY_RANK = """
 assert (island.progress, scheduler.last_epoch) == (1, 1000)
-assert island.settings.outer_optimizer == "isoloco"
+assert island.settings.recipe == "fast"
 """
 
 
@@ -44,7 +44,7 @@ def test_all_ranks_of_an_island_follow_the_tokens_through_shards_and_a_failover(
         "dist.destroy", f"    island.adopt_published(){ON_EVERY_RANK}dist.destroy"
     )
     (tmp_path / "train.py").write_text(script)
-    flags = "--learners 1 --total-tokens 4k --outer-optimizer isoloco --sync-interval 6 --pace 0.05"
+    flags = "--learners 1 --total-tokens 4k --recipe fast --sync-interval 6 --pace 0.05"
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     settings = f"[fleet]\nshards = 2\ncommand = {[*torchrun, str(tmp_path / 'train.py')]}"
     with closing(Fleet(tmp_path, *flags.split(), settings=settings, standby=True)) as fleet:

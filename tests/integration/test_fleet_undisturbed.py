@@ -93,17 +93,17 @@ def test_every_learner_takes_part_at_the_configured_interval(report: dict[str, A
     assert set(report["contributions"]) == {f"learner-{index}" for index in range(4)}
 
 
-def test_the_wire_carries_two_bytes_per_parameter_each_way(report: dict[str, Any]) -> None:
-    """bf16 up and down; on top come what joiners fetch in fp32 and the evaluator's updates."""
+def test_the_wire_carries_half_a_byte_per_parameter_each_way(report: dict[str, Any]) -> None:
+    """int4 up and down; on top come what joiners fetch in fp32 and the evaluator's updates."""
     num_parameters = 467_808
     cycles = GLOBAL_STEPS / 8
     first_copies = 4 * (4 + 1) / (4 * cycles)
-    evaluator = 2 / 4
-    expected = 2 + 2 + evaluator + first_copies
+    evaluator = 0.5 / 4
+    expected = 0.5 + 0.5 + evaluator + first_copies
     assert report["bytes_per_parameter_per_sync"] == pytest.approx(expected, rel=0.25)
     contributions = sum(report["contributions"].values())
     assert report["bytes_up"] == pytest.approx(
-        2 * num_parameters / 8 * contributions + 4 * num_parameters, rel=0.1
+        0.5 * num_parameters / 8 * contributions + 4 * num_parameters, rel=0.1
     )
 
 

@@ -58,7 +58,7 @@ def test_a_site_with_a_limited_link_does_not_set_the_pace(tmp_path):
             *(*SYNCHRONIZER, "serve", "--address", sites.hub),
             *("--store", tmp_path / "store", "--journal", tmp_path / "journal.jsonl"),
             *("--num-learners", 3, "--sync-interval", FRAGMENTS, "--durability", "async"),
-            *("--codec-up", "int4", "--codec-down", "int4"),
+            *("--recipe", "fast", "--num-fragments", FRAGMENTS),
         )
         sites.start("synchronizer", serve)
         link = proxies.link("site", sites.hub)

@@ -24,7 +24,7 @@ CASES, RECORDING, TRAINER = (
     Path(__file__).with_name(f"deepspeed_{x}.py") for x in ("cases", "recording", "trainer")
 )
 TORCHRUN = "python -m torch.distributed.run --standalone --nproc-per-node"
-SMALL = "--num-fragments 4 --sync-interval 4 --stop-timeout-s 90"
+SMALL = "--recipe fast --num-fragments 4 --sync-interval 4 --stop-timeout-s 90"
 GLOBAL_STEPS = 40
 
 MAKING = """

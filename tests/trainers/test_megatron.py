@@ -170,7 +170,7 @@ def test_two_layouts_keep_their_state_through_kills_and_a_stop_and_end_equal(ran
     script += f" --tensor $((2 - {index})) --pipeline $((1 + {index}))"
     command = ["sh", "-c", f"exec python -m torch.distributed.run --nproc-per-node 2 {script}"]
     flags = f"--learners 2 --quorum 2 --global-steps {GLOBAL_STEPS} --pace 0.1 --stop-timeout-s 90"
-    flags += " --num-fragments 4 --sync-interval 4"
+    flags += " --recipe fast --num-fragments 4 --sync-interval 4"
     with fleet.running(*flags.split(), "--", *command) as run:
         for name in ("learner-0", "learner-1"):
             fleet.wait_for_global_step(fleet.global_step() + 6)  # The quorum needs both islands.

@@ -87,7 +87,7 @@ def test_two_islands_train_through_a_kill_and_a_resume_and_export_every_tensor(f
     outputs = [tmp_path / f"outputs/learner-{i}" for i in (0, 1)]
 
     with fleet.running(
-        *flags.split(), "--num-fragments=4", "--sync-interval=4", "--", *command
+        *flags.split(), "--recipe=fast", "--num-fragments=4", "--sync-interval=4", "--", *command
     ) as run:
         fleet.wait_for_global_step(14)
         assert saved_steps(outputs[1])
@@ -139,7 +139,8 @@ def test_experts_join_through_the_launcher_and_a_complete_run_is_extended(fleet,
     titan = "torchtitan.train --module small_configs --config tiny_experts --checkpoint.enable"
     titan += f" --checkpoint.last_save_model_only --parallelism.expert_parallel_degree {ranks}"
     command = ["sh", "-c", f"exec {TORCHRUN} {ranks} {ON_CPU} {titan}"]
-    flags = "--learners 2 --quorum 2 --num-fragments 4 --sync-interval 4 --integration torchtitan"
+    flags = "--learners 2 --quorum 2 --integration torchtitan"
+    flags += " --recipe fast --num-fragments 4 --sync-interval 4"
     with fleet.running(*flags.split(), "--global-steps=8", "--", *command) as run:
         assert run.wait(400) == 0
     with fleet.running("--resume", "--global-steps=16") as run:

@@ -114,7 +114,7 @@ class Releases(Deployment):
         return export
 
     def _install(self, release: Fleet, **own: object) -> None:
-        """Leaves out the run's settings in `VALUES`, so that the run has the default recipe."""
+        """Leaves out the run's settings in `VALUES`, so that the run has the recipe's own H."""
         flags = ("--create-namespace", "--values=-")
         release.helm("install", "run", "k8s/chart", *flags, given=json.dumps(self._values | own))
 

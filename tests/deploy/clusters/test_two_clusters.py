@@ -152,7 +152,15 @@ with Learner(model, optimizer, tokens_per_step=1) as learner:
 """
 ROUTED = {
     "command": ["python", "-c", WIDE_MODEL],
-    "run": {"num_fragments": 3, "sync_interval": 3, "quorum": 2, "lease_timeout_s": 10},
+    "run": {
+        "num_fragments": 3,
+        "sync_interval": 3,
+        "quorum": 2,
+        "lease_timeout_s": 10,
+        # The leader's share of the bytes is bounded for payloads of 2 MiB.
+        "codec_up": "bf16",
+        "codec_down": "bf16",
+    },
     "learner": {"env": [{"name": "DILOCO_PACE", "value": "1"}]},
 }
 ROUTER = {"enabled": True, "resources": VALUES["learner"]["resources"]}

@@ -20,7 +20,12 @@ require_containers()
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
 RUN = "/var/lib/diloco/run"
-SMALL = SETTINGS | {"DILOCO_NUM_LEARNERS": 1, "DILOCO_NUM_FRAGMENTS": 4, "DILOCO_SYNC_INTERVAL": 8}
+SMALL = SETTINGS | {
+    "DILOCO_RECIPE": "fast",
+    "DILOCO_NUM_LEARNERS": 1,
+    "DILOCO_NUM_FRAGMENTS": 4,
+    "DILOCO_SYNC_INTERVAL": 8,
+}
 UP = ("up", "--detach", "--no-build", "--quiet-pull", "learner-b")
 DOWN = ("down", "--volumes", "--remove-orphans", "--timeout", "5")
 

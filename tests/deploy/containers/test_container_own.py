@@ -196,6 +196,7 @@ def test_the_island_of_an_engine_keeps_its_state_and_is_exported(tmp_path, extra
         LEARNER_COMMAND=command,
         PACE=0.1,
         DILOCO_NUM_LEARNERS=1,
+        DILOCO_RECIPE="fast",
         DILOCO_NUM_FRAGMENTS=4,
         DILOCO_SYNC_INTERVAL=12,
         DILOCO_TOTAL_GLOBAL_STEPS=STEPS,

@@ -36,8 +36,8 @@ def sharded(tmp_path_factory: pytest.TempPathFactory) -> ShardedFleet:
     fleet = ShardedFleet(
         **SETTINGS,
         DILOCO_PRESET="mini",
+        DILOCO_RECIPE="fast",
         DILOCO_NUM_FRAGMENTS=4,
-        DILOCO_OUTER_OPTIMIZER="isoloco-wide",
         MAX_LEARNERS=2,
     )
     fleet.compose("down", "--volumes", "--remove-orphans", "--timeout", "5")

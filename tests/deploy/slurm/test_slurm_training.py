@@ -14,7 +14,7 @@ pytestmark = pytest.mark.release
 
 SCRIPT = Path(__file__).with_name("train.py")
 SERVE = """diloco-synchronizer serve --address 0.0.0.0:50051 --num-learners 2 \
-    --total-global-steps 200 --num-fragments 4 --sync-interval 8 \
+    --total-global-steps 200 --recipe fast --num-fragments 4 --sync-interval 8 \
     --tls-cert certs/synchronizer/hub/tls.crt --tls-key certs/synchronizer/hub/tls.key \
     --tls-ca certs/synchronizer/hub/ca.crt"""
 

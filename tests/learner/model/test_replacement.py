@@ -284,7 +284,12 @@ def rescale_rows(model, _):
 
 def load_a_close_checkpoint(model, _):
     for parameter in model.parameters():
-        parameter.data += 0.03 * torch.randn_like(parameter)
+        # In so small a model, the noise alone may reverse no sign.
+        weights = parameter.data.view(-1)
+        smallest = weights.abs().argmin()
+        opposite = -weights[smallest]
+        weights += 0.03 * torch.randn_like(weights)
+        weights[smallest] = opposite
 
 
 @pytest.mark.asyncio

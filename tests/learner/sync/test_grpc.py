@@ -8,9 +8,9 @@ from torch import nn
 
 from decoupled_diloco.codecs import CHUNK_BYTES
 from decoupled_diloco.errors import DilocoError, Reason
-from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, State, wait_for_settings
 from tests.support.learner.served_synchronizer import served
+from tests.support.run_settings import run_settings
 
 NAME = "learner-0"
 
@@ -23,10 +23,10 @@ def make_model(width: int = 8) -> nn.Module:
 def test_a_learner_trains_over_two_connections_of_its_own():
     """More than 1 MiB per fragment: several chunks each way, and the bits are the same."""
     model = make_model(700)
-    with served() as running:
+    with served(codec_down="bf16") as running:
         service = running.service
-        assert wait_for_settings(running.address, timeout_s=20) == RunSettings(
-            num_fragments=3, overlap=1, codec_up="fp32", push_floor_s=1.0
+        assert wait_for_settings(running.address, timeout_s=20) == run_settings(
+            num_fragments=3, overlap=1, codec_up="fp32", codec_down="bf16", push_floor_s=1.0
         )
         with Learner(model, address=running.address, learner_id=NAME) as learner:
             layout = learner._session.exchange.layout

@@ -113,7 +113,13 @@ class Rig:
 @contextlib.asynccontextmanager
 async def seeded(connections=3, delay_s=0.0):
     settings = make_settings(
-        num_learners=1, quorum=1, num_fragments=2, overlap=1, codec_up="fp32", strategy="balanced"
+        num_learners=1,
+        quorum=1,
+        num_fragments=2,
+        overlap=1,
+        strategy="balanced",
+        codec_up="fp32",
+        codec_down="bf16",  # An update must be large enough for stripes.
     )
     with Proxies() as proxies:
         async with serving(settings=settings) as fleet, asyncio.timeout(2 * PATIENCE_S):
@@ -178,7 +184,8 @@ async def test_an_observer_applies_updates_to_copies_in_a_file(tmp_path, monkeyp
 
 @pytest.mark.asyncio
 async def test_a_learner_trains_over_the_connections_that_it_is_given():
-    settings = make_settings(num_learners=1, quorum=1, num_fragments=2, overlap=1)
+    large = {"codec_up": "bf16", "codec_down": "bf16"}
+    settings = make_settings(num_learners=1, quorum=1, num_fragments=2, overlap=1, **large)
     model, environ = torch.nn.Linear(1, SIZE), {"DILOCO_CONNECTIONS": "3"}
     with Proxies() as proxies:
         async with serving(settings=settings) as fleet, asyncio.timeout(2 * PATIENCE_S):

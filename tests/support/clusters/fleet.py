@@ -20,7 +20,7 @@ _SMALL = {"requests": {"cpu": "100m", "memory": "128Mi"}, "limits": {"memory": "
 VALUES = {
     "image": images.TRAIN,
     "command": COMMAND,
-    "run": {"total_global_steps": 0, "sync_interval": 8},
+    "run": {"recipe": "fast", "total_global_steps": 0, "sync_interval": 8},
     "learner": {"resources": _SMALL, "env": [{"name": "DILOCO_PACE", "value": "0.2"}]},
     "synchronizer": {"resources": _SMALL, "image": images.SYNCHRONIZER},
     "evaluator": {"enabled": False},
@@ -43,7 +43,10 @@ class Fleet:
     def install(self, tree: Path = ROOT, /, **values: object) -> None:
         """Installs the chart of a source tree with VALUES, and these on top."""
         base = self.cluster.plane.folder / "values.json"
-        base.write_text(json.dumps(VALUES))
+        settings = dict(VALUES["run"])
+        if tree != ROOT:
+            del settings["recipe"]  # A chart before release 0.6.0 would refuse it.
+        base.write_text(json.dumps(VALUES | {"run": settings}))
         flags = ("--create-namespace", f"--values={base}", "--values=-")
         self.helm("install", "run", str(tree / "k8s/chart"), *flags, given=json.dumps(values))
 

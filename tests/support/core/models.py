@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core import events as ev
+from tests.support.run_settings import run_settings
 
 STEP_TOKENS = 64
 
@@ -81,4 +82,4 @@ def small_settings(**changes: object) -> RunSettings:
         "startup_wait_s": 5.0,
         **changes,
     }
-    return RunSettings(**values)  # type: ignore[arg-type]
+    return run_settings(**values)

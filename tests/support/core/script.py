@@ -13,6 +13,7 @@ from synchronizer_server.core import effects as ef
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.state import Restored
 from synchronizer_server.core.synchronizer import SynchronizerCore
+from tests.support.run_settings import run_settings
 
 TOKENS = 64
 E = TypeVar("E")
@@ -24,7 +25,7 @@ def settings(**changes: object) -> RunSettings:
     values: dict[str, object] = {
         "num_learners": 3, "num_fragments": 4, "sync_interval": 4, "overlap": 2, **changes,
     }  # fmt: skip
-    return RunSettings(**values)  # type: ignore[arg-type]
+    return run_settings(**values)
 
 
 class Script:

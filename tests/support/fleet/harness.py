@@ -35,6 +35,7 @@ IN_FLIGHT = RunSettings().overlap
 
 _SETTINGS = """\
 [run]
+recipe = "fast"
 num_fragments = {interval}
 sync_interval = {interval}
 heartbeat_interval_s = 0.3

@@ -16,6 +16,7 @@ LOOP = "tests.support.fleet.wide_loop"
 LEARNERS = ("learner-0", "learner-1")
 _SETTINGS = """\
 [run]
+recipe = "fast"
 num_learners = 2
 num_fragments = 3
 sync_interval = 6

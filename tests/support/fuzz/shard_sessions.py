@@ -24,10 +24,10 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Share, TensorSpec, layout_in
 from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import PROTOCOL_VERSION
+from decoupled_diloco.recipes import CLASSIC, FAST
 from decoupled_diloco.rpc.channel import error_from_rpc, open_channel, parse_address
 from decoupled_diloco.rpc.range_updates import range_request
 from decoupled_diloco.rpc.wire import held_to, version_to
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.range_files import Position, RangeFile, encode_checkpoint
 from decoupled_diloco.v1 import shard_pb2 as pb
 from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
@@ -44,6 +44,7 @@ from tests.support.fuzz.batches import Counts, FaultError
 from tests.support.fuzz.calls import HUNG, OK, exchange, path_of, patiently
 from tests.support.fuzz.mutate import Mutator, decoded
 from tests.support.rpcs import RPCS
+from tests.support.run_settings import run_settings
 from tests.support.synchronizer.fake_learner import chunk_at
 
 SHARD_METHODS: Final = {
@@ -90,11 +91,13 @@ class Script:
         self._address, self._number = address, 0
         self._vectors = np.random.default_rng(rng.getrandbits(32))
         self._redirected = rng.choice(_REDIRECTED)
-        self._settings = RunSettings(
+        usual = run_settings(recipe=rng.choice((FAST, CLASSIC)))
+        self._settings = run_settings(
+            recipe=usual.recipe,
             num_fragments=3, strategy="balanced", overlap=1, push_floor_s=0.05, push_timeout_s=0.05,
             codec_up=rng.choice(("fp32", "bf16", "int4")),
             granularity=rng.choice(("tensor", "row")), merge=rng.choice(("rda", "rda", "average")),
-            outer_optimizer=rng.choice((RunSettings().outer_optimizer, "heloco")),
+            outer_optimizer=rng.choice((usual.outer_optimizer, "heloco")),
         )  # fmt: skip
         self._layout = layout_in(self._settings, _TENSORS)
         self._size = self._layout.fragments[0].num_elements
@@ -104,6 +107,7 @@ class Script:
         hello = pb.ShardHello(
             run_id=self._settings.run_id, process_id="a", shard=SHARE.shard,
             num_shards=SHARE.num_shards, timeout_seconds=60.0, store_id="b",
+            group_id="a/1", addresses=[self._address] * SHARE.num_shards,
         )  # fmt: skip
         yield self._command(hello=hello)
         description = json.dumps({"layout": layout_description(self._layout)})

@@ -21,7 +21,6 @@ def prepare(run: Path, source: str, num_learners: int) -> None:
         "--corpus-format=indexed",
     ]
     variables = {"DILOCO_NUM_LEARNERS": str(num_learners), "DILOCO_SEQUENCE_LENGTH": "32"}
-    variables["DILOCO_RECIPE"] = "classic"
     with ExitStack() as stack:
         Process(stack, command, run, variables).finish()
 

@@ -8,6 +8,7 @@ from torch import nn
 from decoupled_diloco.settings import RunSettings
 from learner_client import Learner, Runtime
 from tests.support.learner.memory_transport import InMemoryTransport
+from tests.support.run_settings import run_settings
 
 NAME = "learner-0"
 
@@ -21,7 +22,7 @@ def make_model(seed: int = 0, dtype: torch.dtype = torch.float32) -> nn.Module:
 
 def make_settings(**changes) -> RunSettings:
     defaults = {"num_fragments": 4, "overlap": 1, "sync_interval": 4}
-    return RunSettings(**(defaults | changes))
+    return run_settings(**(defaults | changes))
 
 
 def make_learner(service, model, **changes) -> Learner:

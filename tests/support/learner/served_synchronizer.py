@@ -14,9 +14,9 @@ import grpc.aio
 from benchmarks.harness.polling import until
 from decoupled_diloco.rpc.channel import add_port, server_options
 from decoupled_diloco.security.credentials import PLAINTEXT, Security
-from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2_grpc, synchronizer_pb2, synchronizer_pb2_grpc
 from tests.support.learner.scripted_synchronizer import ScriptedSynchronizer
+from tests.support.run_settings import run_settings
 
 
 class Served:
@@ -76,7 +76,7 @@ class Served:
 @contextlib.contextmanager
 def served(security: Security = PLAINTEXT, **settings) -> Iterator[Served]:
     defaults = {"num_fragments": 3, "overlap": 1, "codec_up": "fp32"}
-    running = Served(ScriptedSynchronizer(RunSettings(**(defaults | settings))), security)
+    running = Served(ScriptedSynchronizer(run_settings(**(defaults | settings))), security)
     running.start()
     try:
         yield running

@@ -38,6 +38,7 @@ from synchronizer_server.service.misdirected import add_misdirected
 from synchronizer_server.service.probe import ProbeService
 from synchronizer_server.service.synchronizer import SynchronizerService
 from synchronizer_server.store.memory import MemoryStore
+from tests.support.run_settings import run_settings
 from tests.support.synchronizer.vectors import vector_for
 
 ACCEPTED = pb.PUSH_OUTCOME_ACCEPTED
@@ -62,7 +63,7 @@ def make_settings(**changes: object) -> RunSettings:
         "startup_wait_s": 60.0, "push_floor_s": 30.0, "heartbeat_timeout_s": 60.0,
         "outer_learning_rate": 1.0, "outer_momentum": 0.0,
     }  # fmt: skip
-    return RunSettings(**(values | changes))
+    return run_settings(**(values | changes))
 
 
 def layout_of(settings: RunSettings) -> Layout:

@@ -42,6 +42,7 @@ def random_world(seed: int, kind: type[World] = World) -> World:
         garbage=often(5), same_digest=often(2), diverge=often(0.5), roll_back=often(1),
     )  # fmt: skip
     step_s = {f"l{i}": rng.choice([0.1, 0.1, 0.2, 1.0]) for i in range(settings.num_learners)}
+    settings = dataclasses.replace(settings, recipe=rng.choice(["fast", "classic"]))
     return kind(settings, seed=seed, step_s=step_s, faults=faults)
 
 

@@ -171,7 +171,7 @@ async def test_values_agree_with_the_status_and_with_the_lines_of_the_journal(tm
     assert scrape("diloco_inner_steps_per_merge_count") == len(measured)
     assert scrape("diloco_inner_steps_per_merge_sum") == sum(measured)
     assert scrape("diloco_measured_sync_interval") == totals.measured_h
-    up = scrape("diloco_transfer_bytes_total", leg="push", codec="bf16")
+    up = scrape("diloco_transfer_bytes_total", leg="push", codec="int4")
     assert up == totals.bytes_up == rounds[-1]["bytes_up"] > 0
     assert scrape("diloco_transfer_bytes_total", leg="observer", codec="fp32") > 0
     assert scrape("diloco_pushes_total", outcome="accepted", reason="") == totals.contributions

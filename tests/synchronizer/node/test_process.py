@@ -46,7 +46,7 @@ from tests.support.synchronizer.vectors import vector_for
 pytestmark = pytest.mark.integration
 
 PATIENCE_S = 60.0
-FLAGS = ("--num-fragments", "4", "--num-learners", "1", "--no-grace", "--drain-s", "0.2")
+FLAGS = ("--recipe=fast", "--num-fragments=4", "--num-learners=1", "--no-grace", "--drain-s=0.2")
 
 
 class Served(Process):

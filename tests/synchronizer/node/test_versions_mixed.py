@@ -35,7 +35,7 @@ from synchronizer_server.store.envelope import (
     encode_run,
 )
 from tests.support.messages import mentions
-from tests.support.synchronizer.fake_learner import FakeLearner, refusal, serving
+from tests.support.synchronizer.fake_learner import FakeLearner, make_settings, refusal, serving
 from tests.support.synchronizer.replication_kit import (
     DESCRIPTION,
     SETTINGS,
@@ -54,6 +54,8 @@ from tests.support.synchronizer.replication_kit import (
 RELEASED = Path(__file__).parents[1] / "released"
 BEFORE = RELEASED / f"protocol-{ours().oldest}"
 FURTHER = PROTOCOL_VERSION + 2
+CLASSIC = make_settings(recipe="classic", num_fragments=3)
+"""A standby of the previous version can follow no other recipe."""
 
 
 # -- learners and other clients --------------------------------------------------------------------
@@ -133,7 +135,7 @@ async def test_a_standby_follows_a_leader_that_sends_no_version() -> None:
 @pytest.mark.asyncio
 async def test_a_leader_serves_a_standby_that_sends_no_version() -> None:
     lineage = Lineage()
-    async with leading(lineage) as led, raw_stream(led.address, hello()) as call:
+    async with leading(lineage, settings=CLASSIC) as led, raw_stream(led.address, hello()) as call:
         run = (await call.read()).run
         assert run.protocol_version == UNNEGOTIATED
         assert json.loads(run.settings_json) == known_before(json.loads(run.settings_json))
@@ -225,7 +227,7 @@ def test_settings_of_a_neighbouring_version(
 
 def test_the_version_before_knows_every_setting_that_is_sent_to_it() -> None:
     """A new setting must be omitted from what a leader sends to a standby of that version."""
-    run = run_message(claim_of(1), DESCRIPTION, SETTINGS, proof=b"", protocol=ours().oldest).run
+    run = run_message(claim_of(1), DESCRIPTION, CLASSIC, proof=b"", protocol=ours().oldest).run
     settings = json.loads(run.settings_json)
     assert settings == known_before(settings)
 

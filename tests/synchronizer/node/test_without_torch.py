@@ -68,6 +68,7 @@ async def test_serving_a_run_imports_neither_torch_nor_fsspec(tmp_path):
             sys.executable, "-c", PROGRAM, "serve", "--store", store, "--address", "127.0.0.1:0",
             "--num-learners", "1", "--num-fragments", "4", "--sync-interval", "1", "--overlap", "2",
             "--push-floor-s", "30", "--heartbeat-timeout-s", "60", "--drain-s", "0.1",
+            "--recipe", "fast",
             stdout=file, stderr=file, cwd=Path(__file__).parents[3],
         )  # fmt: skip
     try:

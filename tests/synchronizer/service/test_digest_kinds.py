@@ -14,7 +14,8 @@ from tests.support.synchronizer.fake_watcher import FakeWatcher
 
 pytestmark = pytest.mark.asyncio
 
-SETTINGS = make_settings(num_learners=1)
+SETTINGS = make_settings(num_learners=1, codec_down="bf16")
+"""An int4 delta would be larger than the smallest fragment, which would then travel whole."""
 
 
 async def follow_rounds(fleet, learner, watcher, num_rounds):

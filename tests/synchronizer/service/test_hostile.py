@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from benchmarks.harness.polling import until
+from decoupled_diloco.codecs import get_codec
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.channel import error_from_rpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -207,7 +208,8 @@ async def test_a_norm_far_above_the_usual_is_refused_over_the_wire() -> None:
         )
         assert found is not None
         norm, bound = (float(x) for x in found.groups())
-        assert norm == pytest.approx(float(vector.norm()), rel=0.01)
+        sent = get_codec(settings.codec_up).decode(evil.encode(vector), len(vector))
+        assert norm == pytest.approx(float(sent @ sent) ** 0.5, rel=0.01)
         assert norm > bound > 0.0
         assert "50 times the usual norm" in answer.message
 

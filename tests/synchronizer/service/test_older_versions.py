@@ -47,10 +47,10 @@ async def test_retained_updates_are_smaller_than_their_fragment(codec, most):
 
 @pytest.mark.parametrize("age", [1, 2, 4])
 async def test_push_on_an_older_base_is_rebased(age):
-    """With learning rate 1, the only contributor's parameters become the published ones."""
+    """With a plain step at rate 1, the only contributor's parameters become the published ones."""
     settings = make_settings(
         num_learners=2, codec_up="fp32", codec_down="fp32", retained_updates=4, startup_wait_s=0.0,
-        merge="average",
+        merge="average", outer_optimizer="nesterov",
     )  # fmt: skip
     async with serving(settings=settings, store=MemoryStore(checkpoint_every=2)) as fleet:
         (a,) = await fleet.seeded("a")

@@ -226,7 +226,12 @@ async def test_time_behind_other_tensor_work_is_not_the_learners() -> None:
 async def test_an_older_base_is_carried_over_exactly() -> None:
     """v + (now - base), bit for bit, where another learner was merged in between."""
     settings = make_settings(
-        num_learners=2, grace=False, merge="average", codec_up="fp32", codec_down="fp32"
+        num_learners=2,
+        grace=False,
+        merge="average",
+        codec_up="fp32",
+        codec_down="fp32",
+        outer_optimizer="nesterov",  # The formula below does not flatten.
     )
     async with serving(settings=settings) as fleet:
         a, b = await fleet.seeded("a", "b")
@@ -284,10 +289,11 @@ async def test_decoding_a_dropped_push_does_not_affect_its_successor(
             return asyncio.ensure_future(late())
 
         monkeypatch.setattr(fleet.engine.deps.tensors_runner, "submit", held)
+        size = len(a.encode(vector_for(1, a.num_elements(1), 1)))
         first = asyncio.ensure_future(a.push(pull))
         await until(
             lambda: [
-                t for t in fleet.engine.pending_pushes if t.stager and t.stager.num_bytes == 48
+                t for t in fleet.engine.pending_pushes if t.stager and t.stager.num_bytes == size
             ]
         )
         declined = pb.PullDeclined(global_step=1, fragment=1, reason="NOT_READY")

@@ -38,7 +38,8 @@ async def rounds(fleet: Fleet, learner: FakeLearner, num_rounds: int) -> None:
 
 
 def alone(**changes: object) -> dict[str, object]:
-    return {"settings": make_settings(num_learners=1, **changes)}
+    """An int4 delta would be larger than the smallest fragment, which would then travel whole."""
+    return {"settings": make_settings(num_learners=1, **{"codec_down": "bf16"} | changes)}
 
 
 async def test_a_watcher_that_follows_gets_deltas_alone_and_holds_every_bit() -> None:

@@ -95,7 +95,8 @@ async def test_roles_hold_at_a_shard_under_tls(tmp_path):
 
 
 async def test_range_that_broke_off_resumes_at_its_shard(tmp_path):
-    async with scripted(tmp_path, 2) as fleet:
+    run = settings_for(codec_up="bf16")  # A range in int4 has only one chunk.
+    async with scripted(tmp_path, 2, run) as fleet:
         pull = await fleet.pulled()
         header, ranges = fleet.encoded(0, pull)
         answer, (first, second) = announce(fleet, header, ranges), ranges.parts

@@ -26,6 +26,7 @@ from tests.support.synchronizer.shard_kit import (
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 RUNS = {
+    "classic": {"recipe": "classic"},
     "heloco": {"outer_optimizer": "heloco", "codec_down": "int8/32"},
     "isoloco": {"outer_optimizer": "isoloco", "outer_tile": 24},
     "isoloco-wide": {"outer_optimizer": "isoloco-wide"},

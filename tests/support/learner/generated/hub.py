@@ -10,13 +10,13 @@ import logging
 import multiprocessing
 
 from benchmarks.harness.polling import until
-from decoupled_diloco.settings import RunSettings
 from diloco_fleet.local.plan import free_ports
 from synchronizer_server.core.events import Tick
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.server import Server
 from synchronizer_server.settings import ServerSettings
 from tests.support.learner.generated.recipes import ROUND_STEPS, SYNC_STEPS
+from tests.support.run_settings import run_settings
 
 FORK = multiprocessing.get_context("fork")
 _ROUND_PATIENCE_S = 5.0
@@ -56,9 +56,9 @@ class Hub:
         return self._pipe.recv()
 
     @contextlib.contextmanager
-    def serving(self, folder, length):
+    def serving(self, folder, settings):
         """Serves the run that is stored in a folder, and yields its address."""
-        address = self._call("start", folder, length)
+        address = self._call("start", folder, settings)
         try:
             yield address
         finally:
@@ -90,8 +90,8 @@ class _Runs:
                     name, *arguments = pipe.recv()
                     pipe.send(await getattr(self, name)(*arguments))
 
-    async def start(self, folder, length):
-        self._run = RunSettings(**_RUN, **length)
+    async def start(self, folder, settings):
+        self._run = run_settings(**_RUN, **settings)
         self._settings = ServerSettings(
             address=f"127.0.0.1:{free_ports(0)[0]}",
             store=folder / "store",

@@ -81,6 +81,8 @@ class Recipe:
     """Also "frequent", "lost" with each interruption, or "off"."""
     interruptions: tuple[Interruption, ...] = ()
     restarts_hub: bool = False
+    run_recipe: str = "fast"
+    """The run's setting ``recipe``. Releases before 0.6.0 run "classic" in any case."""
 
     @property
     def plan(self):
@@ -152,7 +154,8 @@ def drawn(seed):
         interruptions=tuple(map(Interruption, signals, steps)),
         restarts_hub=draw.random() < 0.15 and bool(signals),
     )
-    return _own_loop(recipe, draw) if trainer == "own loop" else _in_trainer(recipe, draw)
+    recipe = _own_loop(recipe, draw) if trainer == "own loop" else _in_trainer(recipe, draw)
+    return dataclasses.replace(recipe, run_recipe=draw.choice([*["fast"] * 3, "classic"]))
 
 
 def _own_loop(recipe, draw):

@@ -76,7 +76,7 @@ def _trace_in(folder, recipe, automatic, hub):
         for _ in recipe.plan if recipe.progress == "one job each" else [None]:
             Job(recipe, folder, None, declares=False, interruption=None).run()
         return {"events": read_log(folder), "warnings": []}
-    with hub.serving(folder, recipe.run_length) as address:
+    with hub.serving(folder, {"recipe": recipe.run_recipe, **recipe.run_length}) as address:
         variables = {"DILOCO_ADDRESS": address, "DILOCO_LEARNER_ID": "a"}
         if automatic:
             variables["DILOCO_AUTOMATIC"] = automatic
