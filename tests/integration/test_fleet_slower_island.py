@@ -22,7 +22,6 @@ NUM_ROUNDS = 96
 def test_the_work_of_a_slower_island_reaches_every_fragment(tmp_path, quorum):
     flags = ["--learners", "2", "--quorum", str(quorum), "--sites", "1", "--shards", "2"]
     flags += ["--global-steps", str(NUM_ROUNDS), "--device", "cpu"]
-    flags += ["--recipe", "classic"]  # Flattening would move elements that no step has marked.
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     command = [*torchrun, str(SCRIPT), str(tmp_path)]
     with closing(Fleet(tmp_path, *flags, "--", *command, settings="")) as fleet:

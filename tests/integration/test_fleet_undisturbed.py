@@ -94,17 +94,11 @@ def test_every_learner_takes_part_at_the_configured_interval(report: dict[str, A
 
 
 def test_the_wire_carries_half_a_byte_per_parameter_each_way(report: dict[str, Any]) -> None:
-    """int4 up and down; on top come what joiners fetch in fp32 and the evaluator's updates."""
+    """The figures count pushes and updates, but neither the first copies nor the evaluator."""
     num_parameters = 467_808
-    cycles = GLOBAL_STEPS / 8
-    first_copies = 4 * (4 + 1) / (4 * cycles)
-    evaluator = 0.5 / 4
-    expected = 0.5 + 0.5 + evaluator + first_copies
-    assert report["bytes_per_parameter_per_sync"] == pytest.approx(expected, rel=0.25)
+    assert report["bytes_per_parameter_per_sync"] == pytest.approx(0.5 + 0.5, rel=0.25)
     contributions = sum(report["contributions"].values())
-    assert report["bytes_up"] == pytest.approx(
-        0.5 * num_parameters / 8 * contributions + 4 * num_parameters, rel=0.1
-    )
+    assert report["bytes_up"] == pytest.approx(0.5 * num_parameters / 8 * contributions, rel=0.1)
 
 
 def test_the_time_inside_step_is_reported(fleet: Fleet, report: dict[str, Any]) -> None:
