@@ -82,7 +82,7 @@ def expected():
 
 def fleet_in(path, num_shards=1, num_relays=0, **changes):
     run = site_settings(
-        num_fragments=NUM_FRAGMENTS, overlap=reference.OVERLAP,
+        recipe="classic", num_fragments=NUM_FRAGMENTS, overlap=reference.OVERLAP,
         codec_up="fp32", codec_down="fp32", outer_learning_rate=0.4, outer_momentum=0.7, **changes,
     )  # fmt: skip
     return site_fleet(path, run, num_shards=num_shards, num_relays=num_relays, names=())

@@ -26,7 +26,8 @@ from tests.support.tls_files import Authority
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
 NUM_PARAMETERS = sum(x.numel() for x in Model().parameters())
-EXACT = {"codec_up": "fp32", "codec_down": "fp32"}
+EXACT = {"codec_up": "fp32", "codec_down": "fp32", "outer_optimizer": "nesterov"}
+"""Flattening rounds its factors, which would magnify a difference in a sum's last bit."""
 IMPATIENT = {"push_floor_s": 0.2, "heartbeat_interval_s": 0.2}
 
 

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import torch
@@ -18,6 +19,7 @@ from decoupled_diloco.outer import FragmentState
 from decoupled_diloco.protocol import PROTOCOL_VERSION
 from decoupled_diloco.rpc.channel import open_channel
 from decoupled_diloco.rpc.wire import tensors_to
+from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, synchronizer_pb2_grpc
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.versions import SLAB
@@ -145,6 +147,14 @@ class Replica:
         return self.engine.core.state.committed
 
 
+def _flattening_at_any_pace():
+    """Rounds here follow each other at once, so the clock would decide which are flattened."""
+    if not hasattr(RunSettings, "from_recipe"):  # An earlier release records its fixtures.
+        return contextlib.nullcontext()
+    budget = "synchronizer_server.capacity.flattening.FlatteningBudget"
+    return mock.patch(f"{budget}._is_too_slow", return_value=False)
+
+
 @contextlib.asynccontextmanager
 async def running(path, num_shards, run=None, *, waits=True, **settings) -> AsyncIterator[Replica]:
     replica = Replica(path, num_shards, run, **settings)
@@ -152,9 +162,10 @@ async def running(path, num_shards, run=None, *, waits=True, **settings) -> Asyn
         for number in range(len(replica.addresses)):
             replica.start_shard(number)
         replica.start_synchronizer()
-        if waits:
-            await replica.serves()
-        yield replica
+        with _flattening_at_any_pace():
+            if waits:
+                await replica.serves()
+            yield replica
     finally:
         await replica.stop_synchronizer()
         for number in list(replica.shards):

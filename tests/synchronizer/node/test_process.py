@@ -300,7 +300,7 @@ class Trainer:
         versions = {v.fragment: v.version for v in self.status().versions}
         vector = vector_for(pull.fragment, self.layout.fragments[pull.fragment].num_elements, 1)
         answer = self._push(
-            "bf16",
+            self.joined.settings.codec_up,
             vector,
             pull.fragment,
             kind=pb.PUSH_KIND_OUTER_GRADIENT,

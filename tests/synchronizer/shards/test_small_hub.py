@@ -11,8 +11,8 @@ from tests.support.synchronizer.shard_kit import resumed, scripted, settings_for
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.integration]
 
-FAST = settings_for(recipe="fast", outer_optimizer="isoloco-wide")
-NESTEROV = settings_for(recipe="fast")
+FAST = settings_for()
+NESTEROV = settings_for(outer_optimizer="nesterov")
 
 
 @pytest.fixture(autouse=True)
