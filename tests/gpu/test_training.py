@@ -89,7 +89,8 @@ def run_fleet(kind, num_ranks, meeting, fleet):
         *("-m", "synchronizer_server.cli", "serve", f"--address={Address(own_host, port)}"),
         *(f"--store={folder / 'store'}", f"--total-global-steps={ROUNDS}", "--sync-interval=4"),
         *("--num-fragments=4", "--strategy=balanced", "--codec-up=fp32", "--codec-down=fp32"),
-        *("--recipe=fast", "--num-learners=1"),
+        # All elements of a marker must rise alike, which the rounding in flattening would spoil.
+        *("--recipe=fast", "--outer-optimizer=nesterov", "--num-learners=1"),
     ]
     torchrun = [
         *("-m", "torch.distributed.run", f"--nnodes={nodes.count}", f"--node-rank={nodes.index}"),
