@@ -6,9 +6,7 @@ from dataclasses import dataclass
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.counts import MOST_STEPS
-from decoupled_diloco.values.data_sources import (
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import LeasePlaces
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Version
 from learner_client.core.counters import Counters, Totals

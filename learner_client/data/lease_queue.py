@@ -12,10 +12,7 @@ from typing import Final
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import (
-    MAX_LEASE_SAMPLES,
-    DataSource,
-)
+from decoupled_diloco.values.data_sources import MAX_LEASE_SAMPLES, UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.leases import Lease, SavedLeases
 from learner_client.data.order import make_order
@@ -30,6 +27,9 @@ _MOST_AHEAD: Final = 256
 """Limit on the leases in reserve, which the sources share. Every round record lists them."""
 _LEASES_PER_SYNC: Final = 32
 """A lease is long enough that one sync uses up at most so many, or one of each source."""
+_SHARE_MARGIN: Final = 4
+"""Faults make a learner overrate its share of an epoch. The small sources of a mixture end many
+epochs, so it reserves only this part of its share, and the others do not repeat data meanwhile."""
 _RESERVE_PER_SAMPLE: Final = 4
 """The reserve grows with the samples used up, so that a short run reads the data in order."""
 
@@ -204,7 +204,8 @@ class LeaseQueue:
         first = min(x.epoch * self.length + x.start for x in leases)
         last = max(x.epoch * self.length + x.stop for x in leases)
         num_own, num_remaining = sum(x.stop - x.start for x in leases), -last % self.length
-        return min(reserve, num_remaining * num_own // (last - first))
+        margin = 1 if self.name == UNNAMED else _SHARE_MARGIN
+        return min(reserve, num_remaining * num_own // (margin * (last - first)))
 
     def choose_length(
         self, settings: RunSettings, num_sources: int, *, ignores_epochs: bool

@@ -28,11 +28,7 @@ from torch.utils.data import get_worker_info
 
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    DataSource,
-    describe_source,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource, describe_source
 from decoupled_diloco.values.versions import Incarnation
 from learner_client.data.lease_queue import LeaseQueue
 from learner_client.data.leased_sources import LeasedSources

@@ -8,10 +8,7 @@ from typing import Any, Final
 
 import torch
 
-from decoupled_diloco.values.data_sources import (
-    DataSource,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
 from decoupled_diloco.values.versions import Incarnation
 
 _USED: Final = -1

@@ -11,10 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values.data_sources import (
-    DataSource,
-    check_num_sources,
-)
+from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from learner_client.data.mixture import check_same_length, describe_other_seed
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn

@@ -19,9 +19,7 @@ import numpy.typing as npt
 import torch
 
 from decoupled_diloco.threads import Thread
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-)
+from decoupled_diloco.values.data_sources import UNNAMED
 from learner_client.data.permutation import Permutation
 
 _MAX_TABLE: Final = 1 << 23

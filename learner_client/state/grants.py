@@ -6,9 +6,7 @@ from dataclasses import dataclass, field
 
 from decoupled_diloco.protocol import UNNEGOTIATED
 from decoupled_diloco.settings import RunSettings
-from decoupled_diloco.values.data_sources import (
-    DataSource,
-)
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.versions import Incarnation, Version
 from learner_client.core.origin import Origin
 from learner_client.core.reports import LoaderNotes

@@ -30,10 +30,7 @@ from learner_client.core.prefixes import NO_PREFIXES, layout_matching, prefixes_
 from learner_client.model.saved_forms import add_tokenizer
 from learner_client.state.exchange import Exchange
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import (
-    source_leases_to,
-    unnamed_leases_to,
-)
+from learner_client.sync.lease_messages import source_leases_to, unnamed_leases_to
 from learner_client.sync.link import LearnerLink
 from learner_client.sync.loader_notes import notes_from
 from learner_client.transport.base import Transport

@@ -11,10 +11,7 @@ from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import (
-    lease_from,
-    source_leases_from,
-)
+from learner_client.sync.lease_messages import lease_from, source_leases_from
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})

@@ -6,11 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    DataSource,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
 from learner_client.data.leases import Lease
 
 _BySource = Mapping[DataSource, Sequence[Lease]]

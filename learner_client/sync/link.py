@@ -9,9 +9,7 @@ from decoupled_diloco.v1 import synchronizer_pb2, types_pb2
 from learner_client.core.reports import Signals, StepReport
 from learner_client.state.exchange import Exchange
 from learner_client.sync.carrier import AnyCarrier
-from learner_client.sync.lease_messages import (
-    places_to,
-)
+from learner_client.sync.lease_messages import places_to
 from learner_client.sync.routes import Routes
 from learner_client.transport.base import Transport
 from learner_client.transport.runtime import Runtime

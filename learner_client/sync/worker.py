@@ -33,10 +33,7 @@ from learner_client.sync.buffer_sync import BufferSync
 from learner_client.sync.carrier import AnyCarrier, caller_of
 from learner_client.sync.guesses import Guesses
 from learner_client.sync.lease_client import Leaser
-from learner_client.sync.lease_messages import (
-    source_leases_to,
-    unnamed_leases_to,
-)
+from learner_client.sync.lease_messages import source_leases_to, unnamed_leases_to
 from learner_client.sync.link import Identity, LearnerLink
 from learner_client.sync.loader_notes import NoteSender
 from learner_client.sync.pusher import Pusher

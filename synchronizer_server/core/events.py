@@ -10,18 +10,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, LeasePlaces
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation, Version
-from synchronizer_server.core.data.records import (
-    DataLease,
-    DataRange,
-    LeaseWish,
-    SourceClaims,
-)
+from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
 
 WAIT_FOR_ROOM: Final = "staging room"
 WAIT_FOR_VALIDATION: Final = "validation"

@@ -11,10 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from decoupled_diloco.values.data_sources import (
-    SOURCE_NAME,
-    SOURCE_SEED,
-)
+from decoupled_diloco.values.data_sources import SOURCE_NAME, SOURCE_SEED
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.records import (
     DataRange,

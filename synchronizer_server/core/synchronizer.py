@@ -13,10 +13,7 @@ from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.dispatch import DataDispatcher
-from synchronizer_server.core.data.records import (
-    DataLease,
-    SourceClaims,
-)
+from synchronizer_server.core.data.records import DataLease, SourceClaims
 from synchronizer_server.core.effects import CloseStream, Effect, Fence, LearnerChanged, SendDrain
 from synchronizer_server.core.pushes import PushHandler
 from synchronizer_server.core.recovery import RecoveryTracker

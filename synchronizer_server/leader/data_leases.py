@@ -10,15 +10,10 @@ from decoupled_diloco.rpc.data_sources import source_to
 from decoupled_diloco.rpc.wire import check_count, incarnation_from
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import (
-    DataSource,
-    check_num_sources,
-)
+from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import (
-    DataLease,
-)
+from synchronizer_server.core.data.records import DataLease
 from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine

@@ -28,17 +28,12 @@ from decoupled_diloco.storage.run_identity import UID_KEY, Parent, new_uid
 from decoupled_diloco.storage.store_format import EXPORT_NAMES_KEY
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.types_pb2 import RunOrigin
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-)
+from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.endings import SCRIPT_ENDED
 from decoupled_diloco.values.fingerprints import check_fingerprints
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import (
-    DataLease,
-    SourceClaims,
-)
+from synchronizer_server.core.data.records import DataLease, SourceClaims
 from synchronizer_server.core.length import RunLength
 from synchronizer_server.core.roster import LearnerState
 from synchronizer_server.fragments.commits import layout_description

@@ -12,16 +12,11 @@ from typing import Final
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.fault_points import FaultPoint, reach
 from decoupled_diloco.telemetry.records import SiteTotals
-from decoupled_diloco.values.data_sources import (
-    describe_source,
-)
+from decoupled_diloco.values.data_sources import describe_source
 from synchronizer_server.capacity.flattening import FlatteningBudget
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
-from synchronizer_server.core.data.records import (
-    NamedSetAside,
-    SetAside,
-)
+from synchronizer_server.core.data.records import NamedSetAside, SetAside
 from synchronizer_server.core.data.suspects import FAILURES_TO_SET_ASIDE
 from synchronizer_server.fragments.auto_codecs import AutoCodecs
 from synchronizer_server.fragments.commits import Persisted

@@ -10,9 +10,7 @@ from decoupled_diloco.protocol import ours
 from decoupled_diloco.rpc.wire import held_to, incarnation_to
 from decoupled_diloco.v1 import admin_pb2 as pb
 from decoupled_diloco.values.counts import MAX_COUNT
-from synchronizer_server.core.data.records import (
-    DataTotals,
-)
+from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round

@@ -13,18 +13,10 @@ from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.data_sources import (
-    MAX_SOURCES,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import MAX_SOURCES, LeasePlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import MAX_OPEN_LEASES
-from synchronizer_server.core.data.records import (
-    DataLease,
-    DataRange,
-    LeaseWish,
-    SourceClaims,
-)
+from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
 from synchronizer_server.core.effects import Outcome
 
 MAX_ID_CHARS: Final = 128

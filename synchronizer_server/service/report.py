@@ -15,12 +15,7 @@ from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
 from synchronizer_server.leader.streams import ReportStream
 from synchronizer_server.rpc.compatibility import ReporterSupport
-from synchronizer_server.rpc.convert import (
-    MAX_FRAGMENTS,
-    loss_from,
-    one_line,
-    places_from,
-)
+from synchronizer_server.rpc.convert import MAX_FRAGMENTS, loss_from, one_line, places_from
 
 
 async def report(

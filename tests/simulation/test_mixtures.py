@@ -30,6 +30,12 @@ def split(samples):
     return {name: samples[numbers == i].tolist() for i, name in enumerate(LENGTHS)}
 
 
+def up_to_last_new(samples):
+    """An epoch ends only when its last sample is trained, whichever learner holds that."""
+    distinct = list(dict.fromkeys(samples))
+    return samples[: samples.index(distinct[-1]) + 1] if samples else []
+
+
 def shares_of(samples):
     return {name: len(own) / len(samples) for name, own in split(samples).items()}
 
@@ -57,7 +63,7 @@ def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
     assert status.sources[2].epochs > 1
     num_faults = 3
     for name, own in split(samples).items():
-        first_epoch = own[: LENGTHS[name]]
+        first_epoch = up_to_last_new(own)
         assert len(first_epoch) - len(set(first_epoch)) <= num_faults * H * 32 * WEIGHTS[name]
     assert len(set(split(samples)["books"])) == LENGTHS["books"]
 

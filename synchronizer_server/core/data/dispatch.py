@@ -6,17 +6,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    DataSource,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import DataLeases
-from synchronizer_server.core.data.records import (
-    DataLease,
-    LeaseWish,
-    SourceClaims,
-)
+from synchronizer_server.core.data.records import DataLease, LeaseWish, SourceClaims
 from synchronizer_server.core.effects import GrantData
 from synchronizer_server.core.events import DataFailed, DataRequested, LearnerJoined, StepReported
 from synchronizer_server.core.roster import Learner, LearnerState

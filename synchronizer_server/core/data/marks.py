@@ -8,10 +8,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, LeasePlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.records import MarkRecord

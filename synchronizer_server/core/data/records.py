@@ -6,10 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from decoupled_diloco.values.data_sources import (
-    DataSource,
-    LeasePlaces,
-)
+from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
 from decoupled_diloco.values.frequent import frequent
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.strict_json import corrupt

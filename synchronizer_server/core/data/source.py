@@ -6,10 +6,7 @@ from bisect import insort
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from decoupled_diloco.values.data_sources import (
-    UNNAMED,
-    DataSource,
-)
+from decoupled_diloco.values.data_sources import UNNAMED, DataSource
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
 from synchronizer_server.core.data.holders import Holder, OpenLease

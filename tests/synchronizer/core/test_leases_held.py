@@ -10,9 +10,7 @@ from synchronizer_server.core.data.leases import (
     DataLease,
     DataLeases,
 )
-from synchronizer_server.core.data.records import (
-    DataRange,
-)
+from synchronizer_server.core.data.records import DataRange
 from tests.support.core.leases_kit import ONE, TWO, grant, reloaded
 
 
