@@ -333,15 +333,18 @@ def a_restarted_shard_rebases_a_push(seed):
 
 def an_outer_step_overflows_on_one_shard(seed):
     """The other shard must skip that step too, as an unsharded synchronizer would."""
+    construct = FlatModel.__init__
 
-    def train(model):
-        model.num_steps += 1
-        model._fragments[1][0] += 100.0
-        model._fragments[1][-1] += 0.001
+    def construct_lopsided(model, *arguments):
+        construct(model, *arguments)
+        for delta in model._deltas:
+            fragment = delta.zero_().split([len(x) for x in model._fragments])[1]
+            fragment[0] = 100.0
+            fragment[-1] = 0.001
 
     huge = replace(OuterSettings.of(RunSettings()), learning_rate=1e38)  # beyond any setting
     with (
-        mock.patch.object(FlatModel, "train", train),
+        mock.patch.object(FlatModel, "__init__", construct_lopsided),
         mock.patch.object(OuterSettings, "of", return_value=huge),
         sharded_fleet(seed, merge="average", codec_up="fp32") as fleet,
     ):

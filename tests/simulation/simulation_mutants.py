@@ -61,7 +61,7 @@ CAUGHT_BY = {
     "rda_points_backwards": 0,
     "rda_ignores_the_weights_of_directions": 0,
     "watch_by_number": "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
-    "lineage_by_number": "a_forced_promotion_fails_on_a_full_disk_and_is_repeated",
+    "lineage_by_number": "a_learner_pushes_against_a_lost_version",
     "publish_before_acknowledged": 0,
     "a_stale_standby_takes_over": "a_standby_that_missed_rounds_restarts_while_the_leader_is_dead",
     "a_seeded_run_is_seeded_again": "an_empty_store_wins_and_its_request_to_clear_in_sync_is_lost",
