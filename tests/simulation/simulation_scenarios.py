@@ -203,23 +203,26 @@ def a_delayed_write_names_a_standby_that_has_died_since(seed):
         assert not fleet.converge()
 
 
+def replace_during_push(fleet, host):
+    learner = fleet.learners[0]
+    successor = SimulatedLearner(fleet.environment, learner.learner_id, learner.step_s, name=host)
+
+    def replace_learner(name):
+        if name == "PushRequest.header:after" and not successor.is_alive:
+            learner.freeze(0.5)
+            successor.start()
+
+    learner.on_point = replace_learner
+    fleet.until(lambda: not learner.is_alive)
+    fleet.learners[0] = successor
+
+
 def a_learner_is_replaced_during_its_push(seed):
     """The payload arrives in time, but from an incarnation that is fenced by then."""
     with directed_fleet(seed, num_learners=2, quorum=2, push_floor_s=2.0) as fleet:
         fleet.until_healthy()
-        learner = fleet.learners[0]
-        successor = SimulatedLearner(
-            fleet.environment, learner.learner_id, learner.step_s, name="successor"
-        )
-
-        def replace_learner(name):
-            if name == "PushRequest.header:after" and not successor.is_alive:
-                learner.freeze(0.5)
-                successor.start()
-
-        learner.on_point = replace_learner
-        fleet.until(lambda: not learner.is_alive)
-        fleet.learners[0] = successor
+        for number in range(3):  # The drawn latencies do not give that order every time.
+            replace_during_push(fleet, f"successor{number}")
         assert not fleet.converge()
 
 
