@@ -12,6 +12,7 @@ from diloco_fleet.replay.run import replay
 from synchronizer_server.tape.reader import Tape
 from tests.compatibility.record_default import FLAGS, SYNC, Trainee, settings_in, train
 from tests.compatibility.versions import FIRST_WITH_RECIPES, recorded, releases_from, unpack
+from tests.synchronizer.node.test_recipes import choose, listing, of_recipe
 
 
 @pytest.fixture(params=releases_from(FIRST_WITH_RECIPES))
@@ -30,6 +31,11 @@ def test_its_tape_of_five_flattened_syncs_replays_bit_for_bit(readings, tmp_path
 @pytest.mark.parametrize("flags", [{}, {"recipe": "fast"}], ids=["no flags", "recipe named again"])
 def test_its_store_keeps_all_settings(readings, flags, tmp_path):
     assert settings_in(tmp_path, **flags) == RunSettings(**readings["settings"])
+
+
+def test_it_keeps_its_recipe_under_the_settings_file_of_the_chart_and_compose(readings, tmp_path):
+    run = choose(tmp_path / "store", listing(tmp_path)).run
+    assert of_recipe(run) == of_recipe(RunSettings(**readings["settings"]))
 
 
 def test_its_description_alone_keeps_the_recipe_as_in_a_snapshot(readings, tmp_path):
