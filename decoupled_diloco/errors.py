@@ -342,6 +342,11 @@ class Reason(StrEnum):
 
     Remedy: Give it the cores, memory or synchronizer shards that the message names.
     """
+    FLATTENING_SLOWS = "FLATTENING_SLOWS"
+    """The learners keep pushing one direction, which flattening shortens.
+
+    Remedy: If the run fine-tunes a model, give `--recipe finetune`.
+    """
     RELAY_LOST = "RELAY_LOST"
     """A site's relay is gone, so its link carries the traffic of every learner.
 
@@ -516,6 +521,7 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.FRAGMENTS_UNMERGED: _DROPPED,
     Reason.ENDED_EARLY: _REFUSED,
     Reason.FLATTENING_SKIPPED: _DROPPED,
+    Reason.FLATTENING_SLOWS: _DROPPED,
     Reason.RELAY_LOST: _DROPPED,
     Reason.RELAY_UNUSED: _DROPPED,
     Reason.STORE_CORRUPT: _STORAGE,

@@ -7,7 +7,7 @@ from typing import Any
 
 from decoupled_diloco.config.fields import settings_of
 from decoupled_diloco.config.loading import Loaded
-from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL, RECIPES
+from decoupled_diloco.recipes import CLASSIC, DECIDING, FAST, LONG_INTERVAL, RECIPES, find_outdated
 from decoupled_diloco.settings import RunSettings
 
 Load = Callable[[Mapping[str, Any]], Loaded[RunSettings]]
@@ -29,8 +29,11 @@ def load_with_recipe(load: Load, stored: Mapping[str, Any]) -> Loaded[RunSetting
     recipe = CLASSIC if decided.intersection(DECIDING) else FAST
     if "recipe" in decided:
         recipe = first.value.recipe
-    optimizer = first.value.outer_optimizer if "outer_optimizer" in decided else None
-    return load({**RunSettings.defaults_of(recipe, optimizer), **stored})
+    outdated = find_outdated(stored, recipe)
+    kept = {name: value for name, value in stored.items() if name not in outdated}
+    has_optimizer = "outer_optimizer" in given_in(first) | kept.keys()
+    optimizer = first.value.outer_optimizer if has_optimizer else None
+    return load({**RunSettings.defaults_of(recipe, optimizer), **kept})
 
 
 def describe_defaults(recipe: str = FAST) -> dict[str, str]:
@@ -56,7 +59,7 @@ def explain_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> st
     elif "recipe" in given:
         why = "as given"
     elif run.recipe == FAST:
-        why = "the default; --recipe classic gives that of release 0.5.0"
+        why = "the default; to fine-tune a model, give --recipe finetune"
     else:
         name = next(x for x in DECIDING if x in given)
         why = f"because {name} is given; add --recipe fast to take its other values"
@@ -66,7 +69,7 @@ def explain_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> st
 def is_interval_open(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> bool:
     """Whether H and P are the recipe's, so that the first join may still replace them."""
     decided = given_in(loaded) | stored.keys()
-    return loaded.value.recipe == FAST and decided.isdisjoint(LONG_INTERVAL)
+    return loaded.value.recipe != CLASSIC and decided.isdisjoint(LONG_INTERVAL)
 
 
 def describe_recipe(loaded: Loaded[RunSettings], stored: Mapping[str, Any]) -> str:

@@ -12,7 +12,7 @@ from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout.parts import AUTO, Strategy
 from decoupled_diloco.outer_registry import BUILT_IN, load_optimizer
-from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES
+from decoupled_diloco.recipes import CLASSIC, FAST, LONG_INTERVAL, RECIPES, WIDE_OPTIMIZERS
 
 OUTER_OPTIMIZERS: Final = BUILT_IN
 
@@ -40,10 +40,9 @@ class RunSettings:
     )
     recipe: str = choice(
         CLASSIC,
-        "the defaults of the outer optimizer, the codecs, H and P. With fast, learners also keep "
-        "the steps that they take while a round is in flight. A new run is fast, but classic if it "
-        "names no recipe and gives one of those settings, overlap, merge, granularity, outer_tile "
-        "or error_feedback",
+        "the defaults of the outer optimizer, the codecs, H and P. Use fast for pre-training, and "
+        "finetune for a pretrained model. A new run is fast, but classic if it names no recipe and "
+        "gives one of those settings, overlap, merge, granularity, outer_tile or error_feedback",
         of=tuple(RECIPES),
         since="0.6.0",
     )
@@ -132,8 +131,9 @@ class RunSettings:
         "nesterov",
         "nesterov; sgd, which ignores outer_momentum; heloco, which corrects stale outer "
         "gradients against the momentum; isoloco-wide, which flattens the singular values of "
-        "merged matrices; isoloco, which does so only within small tiles; cgad, which is Adam with "
-        "stale outer gradients scaled down; or one that an installed package provides",
+        "merged matrices; isoloco-dense, which does so except in lookup tables; isoloco, which "
+        "does so only within small tiles; cgad, which is Adam with stale outer gradients scaled "
+        "down; or one that an installed package provides",
         Group.MERGING,
     )
     outer_learning_rate: float = setting(
@@ -359,7 +359,8 @@ class RunSettings:
     def defaults_of(recipe: str, outer_optimizer: str | None = None) -> dict[str, Any]:
         """Returns a recipe's name and values. An optimizer that is not its own brings its rates."""
         values = {"recipe": recipe, **RECIPES.get(recipe, {})}
-        if outer_optimizer and outer_optimizer != values.get("outer_optimizer"):
+        has_rates = recipe != CLASSIC and outer_optimizer in WIDE_OPTIMIZERS
+        if outer_optimizer and not has_rates:
             values |= load_optimizer(outer_optimizer).defaults
         return values
 
@@ -388,7 +389,7 @@ class RunSettings:
     @property
     def keeps_delayed_steps(self) -> bool:
         """Whether an update leaves a learner the steps that it has taken since its push."""
-        return self.recipe == FAST
+        return self.recipe != CLASSIC
 
     @property
     def unknown(self) -> frozenset[str]:

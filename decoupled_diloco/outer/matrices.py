@@ -109,3 +109,17 @@ def of_vocabulary(layout: Layout) -> set[str]:
         # If many have it, it is also a width of the numbered layers. Sparing those costs loss.
         found |= {x for x in names if len(names) <= 2 or not any(map(str.isdigit, x.split(".")))}
     return found
+
+
+def lookup_tables(layout: Layout) -> set[str]:
+    """Names the embeddings that no other layer shares.
+
+    One that is tied to the output layer gets a dense gradient, and gains from flattening as any
+    other layer does. A model shows the tie by a second name for the tensor.
+    """
+    tables = {x.name for x in layout.tensors if x.role is Role.EMBEDDING and not x.aliases}
+    # The shipped trainer shows it as Llama's checkpoints do, by a whole decoder without a head.
+    names = {x.name for x in layout.tensors}
+    if "model.norm.weight" in names and all(name.startswith("model.") for name in names):
+        tables.discard("model.embed_tokens.weight")
+    return tables

@@ -112,6 +112,8 @@ class OuterOptimizer:
     vocabulary_warm_up: ClassVar[int] = 0
     """The first merges, in which `merged` sees the embeddings as vectors. `matrix` then sees
     neither the embeddings nor the output layer."""
+    spares_lookup_tables: ClassVar[bool] = False
+    """Whether `matrix` never sees the embeddings, except one that is also the output layer."""
     matrix_is_thread_safe: ClassVar[bool] = False
     """Whether a process with threads may call `matrix` for several matrices at once."""
     work_vectors: ClassVar[int] = 1

@@ -23,7 +23,7 @@ from decoupled_diloco.config.spellings import DAY_S, TIME, TOKENS
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.layout import MAX_SHARDS
 from decoupled_diloco.recipe_choice import explain_recipe
-from decoupled_diloco.recipes import CLASSIC, FAST
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.storage.files import write_atomically
 from diloco_fleet.planning.chart_values import (
@@ -442,7 +442,7 @@ def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
     if load.bits_per_s:
         rate = with_unit(load.bits_per_s, RATE)
         text += f" Beside the table's traffic, a shard exchanges {rate}/s with the others."
-    if run.recipe == FAST:
+    if run.recipe != CLASSIC:
         text += (
             " With fewer cores than it keeps busy, the leader warns and steps as Nesterov does, so "
             "the run keeps its speed but learns less per token."

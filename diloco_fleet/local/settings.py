@@ -44,7 +44,7 @@ from decoupled_diloco.recipe_choice import (
     is_interval_open,
     load_with_recipe,
 )
-from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL
+from decoupled_diloco.recipes import CLASSIC, DECIDING, LONG_INTERVAL, find_outdated
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.urls import Url
 from diloco_fleet.local.process import Restart
@@ -429,7 +429,13 @@ def resolve(
     implied = {"run_id": default_run_id, "total_global_steps": num_steps}
     replaced = _replaced_length(sources)
     implied |= dict.fromkeys(replaced, 0)
-    run = load_with_recipe(lambda x: _load("run", sources, {**implied, **x}, replaced), begun)
+
+    def load_run(chosen: _Sources) -> Loaded[RunSettings]:
+        return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
+
+    run = load_run(sources)
+    if outdated := find_outdated(_read(stored, "run"), run.value.recipe):
+        run = load_run(dataclasses.replace(sources, unkept=unkept | outdated))
     _refuse_trainer_json(run.value)
     trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):

@@ -9,7 +9,7 @@ from typing import Final
 
 from decoupled_diloco.config.spellings import TIME
 from decoupled_diloco.errors import Reason, UsageError
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.settings import RunSettings
 from diloco_fleet.planning.availability import Availability, measure_availability
 from diloco_fleet.planning.distance import at_distance
@@ -146,7 +146,7 @@ def survey(
     Raises:
         UsageError: CONFIG_INVALID or CONFIG_CONFLICT if the settings cannot be simulated.
     """
-    usual = [run.codec_up] if run.recipe == FAST and run.codec_up in CODEC_BITS else CODECS
+    usual = [run.codec_up] if run.recipe != CLASSIC and run.codec_up in CODEC_BITS else CODECS
     codecs = sorted(set(codecs or usual), key=CODEC_BITS.__getitem__, reverse=True)
     check_run(replace(run, total_tokens=0, sync_interval=max([run.sync_interval, *intervals])))
     hosts = hosts or Hosts()

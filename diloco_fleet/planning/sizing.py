@@ -43,7 +43,7 @@ class Hub:
     standby: bool = setting(False, "add a standby, with shards of its own")
     width: int | None = setting(
         None,
-        "shorter side of most of the model's matrices, for isoloco-wide [default: that of a dense "
+        "shorter side of most of the model's matrices, for flattening [default: that of a dense "
         "transformer with --params]",
     )
 

@@ -12,10 +12,10 @@ from typing import Final
 from decoupled_diloco.codecs import codec_in_force, get_codec
 from decoupled_diloco.layout import Layout, ranges_of
 from decoupled_diloco.outer import OuterOptimizer
-from decoupled_diloco.outer.matrices import matrices_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 from synchronizer_server.fragments.merger import log_codec
+from synchronizer_server.merge.flattening import flattened_matrices
 from synchronizer_server.store.logs import CHECKPOINT_EVERY
 
 FP32_BYTES: Final = 4
@@ -82,10 +82,8 @@ def usual_memory(run: RunSettings, num_parameters: int, largest_range: int) -> f
 
 def memory_with_matrices(layout: Layout, run: RunSettings, num_shards: int) -> list[float]:
     """Returns the `usual_memory` of each shard, with the room for `OuterOptimizer.matrix`."""
-    largest = 0
-    if OuterOptimizer.named(run.outer_optimizer).matrix is not OuterOptimizer.matrix:
-        matrices = (x for fragment in layout.fragments for x in matrices_in(fragment.pieces))
-        largest = max((x.rows * x.columns for x in matrices), default=0)
+    matrices = (x for of_fragment in flattened_matrices(layout, run) for x in of_fragment)
+    largest = max((x.rows * x.columns for x in matrices), default=0)
     work = MATRIX_COPIES * FP32_BYTES * largest
     return [usual_memory(run, *x) + work for x in shares(layout, num_shards)]
 

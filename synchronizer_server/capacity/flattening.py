@@ -65,7 +65,7 @@ class FlatteningBudget:
 
     def __init__(self, layout: Layout, run: RunSettings, num_shards: int) -> None:
         self.problem = ""
-        times = [matrix_times_s(x, run) for x in layout.fragments]
+        times = matrix_times_s(layout, run)
         # By fragment, on one core. Shards share the matrices, but one of them gets the largest.
         self._work_s = [max(sum(x) / num_shards, max(x, default=0.0)) for x in times]
         self._mean_s = statistics.fmean(self._work_s)

@@ -20,7 +20,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Coded, Doubles, Floats, Format, Kind, Sum, Term, Units, Vector
 from decoupled_diloco.layout import Layout, Role, Share
 from decoupled_diloco.outer import FragmentState, OuterOptimizer, OuterSettings, OuterStep, Push
-from decoupled_diloco.outer.matrices import MatrixWork, matrices_in, of_vocabulary
+from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import Measuring, locally, measured
 from decoupled_diloco.outer.step import Rule
 from decoupled_diloco.settings import RunSettings
@@ -131,6 +131,7 @@ class Merger:
         self._settings = settings
         self._term = term
         self._warms_up = warms_up
+        self._lookup_tables = lookup_tables(layout)
         self._outer = OuterSettings.of(settings)
         self._units: dict[tuple[int, Granularity], Units] = {}
         self._optimizers: dict[int, OuterOptimizer] = {}
@@ -309,7 +310,9 @@ class Merger:
     def _matrix_work(self, global_step: int, optimizer: OuterOptimizer) -> MatrixWork | None:
         if type(optimizer).matrix is OuterOptimizer.matrix:
             return None
-        spared = of_vocabulary(self._layout) if self._is_early(global_step, optimizer) else ()
+        spared = self._lookup_tables if optimizer.spares_lookup_tables else set()
+        if self._is_early(global_step, optimizer):
+            spared = spared | of_vocabulary(self._layout)
         matrices = list(matrices_in(optimizer.pieces, spared))
         return MatrixWork(matrices, optimizer.matrix, optimizer.matrix_is_thread_safe)
 

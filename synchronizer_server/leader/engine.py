@@ -297,8 +297,7 @@ class Engine:
         summary = effect.summary
         self.curves.on_round(summary.global_step, summary.fragment, self.rounds.loss_of(summary))
         assert self.layout is not None, "a round needs the layout"
-        self.health.peers.on_published(effect.summary, self.layout)
-        self.health.on_published(effect.summary)
+        self.health.on_published(effect.summary, self.layout)
         self._site_monitor.on_published()
         if effect.summary.fragment == 0:
             self.positions.save_soon()

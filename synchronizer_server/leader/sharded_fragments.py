@@ -53,7 +53,7 @@ from synchronizer_server.rpc.stripes import (
     WatchStripes,
 )
 from synchronizer_server.runner import completed
-from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards
+from synchronizer_server.shards.group import LOST, RETRY_S, Group, Shards, knows_flattening
 from synchronizer_server.shards.snapshots import SnapshotTransfer
 from synchronizer_server.store.base import RunDescription
 from synchronizer_server.store.logs import Cut
@@ -112,8 +112,8 @@ class ShardedFragments:
     def hub(self) -> Hub:
         """See `Fragments`."""
         infos = [view.info for view in self._shards.views]
-        if not all(x.can_skip_flattening for x in infos):
-            obstacle = "a synchronizer shard is older than release 0.6.0; upgrade the shards"
+        if not all(knows_flattening(x, self._deps.settings) for x in infos):
+            obstacle = "a synchronizer shard is too old for it; upgrade the shards"
         else:
             obstacle = self._apart if all(x.has_c_kernels for x in infos) else NO_KERNELS
         memory = tuple(x.memory_limit_bytes or math.inf for x in infos)
@@ -242,7 +242,8 @@ class ShardedFragments:
 
         Otherwise each attempt to flatten would end the group, and no round would ever be merged.
         """
-        is_needed = may_skip_flattening(self._deps.settings) and group.can_skip_flattening
+        settings = self._deps.settings
+        is_needed = may_skip_flattening(settings) and group.can_flatten(settings)
         if is_needed and group is not self._checked:
             self._checked, self._apart = group, await group.reach_peers()
             if self._apart:

@@ -8,10 +8,10 @@ from typing import Final
 
 from decoupled_diloco import machine
 from decoupled_diloco.kernels.backend import num_threads
-from decoupled_diloco.layout import Fragment, Layout, Piece
+from decoupled_diloco.layout import Layout, Piece
 from decoupled_diloco.outer import OuterOptimizer
-from decoupled_diloco.outer.matrices import matrices_in
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.outer.matrices import Matrix, lookup_tables, matrices_in
+from decoupled_diloco.recipes import CLASSIC, WIDE_OPTIMIZERS
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.values.versions import SLAB
 
@@ -26,7 +26,7 @@ _LEAST_MATRIX_S: Final = 3e-4
 
 def may_skip_flattening(run: RunSettings) -> bool:
     """Whether a hub that cannot afford the run's flattening takes Nesterov's step instead."""
-    return run.recipe == FAST and run.outer_optimizer == "isoloco-wide"
+    return run.recipe != CLASSIC and run.outer_optimizer in WIDE_OPTIMIZERS
 
 
 def threads_for(threads: int, run: RunSettings) -> int:
@@ -39,12 +39,24 @@ def usable_cores() -> float:
     return min(num_threads(), machine.cores())
 
 
-def matrix_times_s(fragment: Fragment, run: RunSettings) -> list[float]:
-    """Returns the time that one core is expected to need for each matrix of a fragment."""
+def flattened_matrices(layout: Layout, run: RunSettings) -> list[list[Matrix]]:
+    """Returns, by fragment, the matrices that `OuterOptimizer.matrix` gets after the warm-up."""
+    optimizer = OuterOptimizer.named(run.outer_optimizer)
+    if optimizer.matrix is OuterOptimizer.matrix:
+        return [[] for _ in layout.fragments]
+    spared = lookup_tables(layout) if optimizer.spares_lookup_tables else ()
+    return [list(matrices_in(fragment.pieces, spared)) for fragment in layout.fragments]
+
+
+def matrix_times_s(layout: Layout, run: RunSettings) -> list[list[float]]:
+    """Returns the time that one core is expected to need for each of the `flattened_matrices`."""
     cost = OuterOptimizer.named(run.outer_optimizer).matrix_ns
-    matrices = matrices_in(fragment.pieces)
-    times = (1e-9 * x.rows * x.columns * cost(min(x.rows, x.columns)) for x in matrices)
-    return [max(x, _LEAST_MATRIX_S) if x else 0.0 for x in times]
+
+    def estimate(matrix: Matrix) -> float:
+        time_s = 1e-9 * matrix.rows * matrix.columns * cost(min(matrix.rows, matrix.columns))
+        return max(time_s, _LEAST_MATRIX_S) if time_s else 0.0
+
+    return [list(map(estimate, matrices)) for matrices in flattened_matrices(layout, run)]
 
 
 def warn_of_narrow_tiles(layout: Layout, run: RunSettings) -> None:
@@ -70,7 +82,7 @@ def _is_missed(piece: Piece, side: int) -> bool:
 
 def warn_of_one_thread(layout: Layout, run: RunSettings, num_shards: int) -> None:
     """Warns if the work on matrices would take long in a process that has the default threads."""
-    sync_s = sum(sum(matrix_times_s(x, run)) for x in layout.fragments)
+    sync_s = sum(map(sum, matrix_times_s(layout, run)))
     round_s = sync_s / layout.num_fragments / num_shards
     if round_s > _LONG_ROUND_S and num_threads() == 1 and not may_skip_flattening(run):
         logger.warning(

@@ -148,10 +148,14 @@ def _kept_in_listing(
 ) -> dict[str, Any]:
     """Returns the stored values that replace the defaults although all settings are listed."""
     kept = {name: x for name, x in stored.items() if name in _KEPT_IN_LISTINGS}
+    if recipe == stored.get("recipe") == FAST and stored.get("outer_optimizer") == "isoloco-wide":
+        # It was the recipe's own in release 0.6.0, so no listing of that run has ever named it.
+        kept["outer_optimizer"] = stored["outer_optimizer"]
     count = stored.get("num_fragments")
     is_of_recipe = count in (RECIPES[FAST]["num_fragments"], LONG_INTERVAL["num_fragments"])
     follows = "num_fragments" not in given or stored.get("sync_interval") == count
-    if FAST in (recipe, stored.get("recipe")) and is_of_recipe and follows:
+    is_classic = recipe == stored.get("recipe", CLASSIC) == CLASSIC
+    if not is_classic and is_of_recipe and follows:
         # P cannot follow the recipe any more, so H follows P and a global step keeps its length.
         kept["sync_interval"] = count
     return kept

@@ -20,7 +20,7 @@ import grpc.aio
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.layout import Layout, Range, Share, ranges_of
-from decoupled_diloco.outer import FragmentState
+from decoupled_diloco.outer import FragmentState, OuterOptimizer
 from decoupled_diloco.rpc.channel import (
     MAX_LISTING_MESSAGE_BYTES,
     ChannelOpener,
@@ -270,7 +270,7 @@ class Group:
         if self._layout is not None and self._layout.fingerprint == layout.fingerprint:
             return
         self._layout = layout
-        if may_skip_flattening(settings) and not self.can_skip_flattening:
+        if may_skip_flattening(settings) and not self.can_flatten(settings):
             # An older shard would flatten every round, or refuse the run. The step is the same.
             settings = dataclasses.replace(settings, outer_optimizer="nesterov")
         runs = describe_run(
@@ -284,10 +284,9 @@ class Group:
             for message in runs:
                 link.send(pb.ControlRequest(run=message))
 
-    @property
-    def can_skip_flattening(self) -> bool:
-        """Whether all shards flatten only when they are told to."""
-        return all(link.view.info.can_skip_flattening for link in self.links)
+    def can_flatten(self, settings: RunSettings) -> bool:
+        """Whether `knows_flattening` holds for all shards."""
+        return all(knows_flattening(link.view.info, settings) for link in self.links)
 
     async def reach_peers(self) -> str:
         """Has each shard call all others. Returns the first problem, or an empty string."""
@@ -554,3 +553,10 @@ class Group:
     def _checkpoint(self, fragment: int, version: Version, part: Range) -> RangeFile:
         share = Share(part.shard, len(self.links))
         return RangeFile(share, fragment, Position.of(version), is_entry=False)
+
+
+def knows_flattening(info: pb.ShardInfo, settings: RunSettings) -> bool:
+    """Whether a shard has the run's kind of flattening, and leaves it out when it is told to."""
+    if OuterOptimizer.named(settings.outer_optimizer).spares_lookup_tables:
+        return info.can_skip_flattening and info.can_spare_tables
+    return info.can_skip_flattening

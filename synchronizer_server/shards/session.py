@@ -125,6 +125,7 @@ class Shard:
         info.MergeFrom(self.totals)
         info.can_damp = info.can_freeze = info.handles_snapshots = info.serves_relays = True
         info.keeps_cuts = info.can_skip_flattening = True
+        info.can_spare_tables = True
         info.cores, info.has_c_kernels = self._cores, backend.IMPLEMENTATION == "C"
         info.num_loaded = 0 if self.session is None else self.session.num_loaded
         return info

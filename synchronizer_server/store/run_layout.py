@@ -26,7 +26,7 @@ def describe_recipe_values(settings: RunSettings) -> RunDescription:
 
 
 def recipe_values(description: RunDescription | None) -> dict[str, Any]:
-    """Returns the recipe with which a run began, and for a fast one the values that it had."""
+    """Returns the recipe with which a run began, and unless that is classic, its values."""
     found = (description or {}).get(_RECIPE_KEY)
     if not isinstance(found, dict):
         return {"recipe": CLASSIC}

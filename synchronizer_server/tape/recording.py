@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from decoupled_diloco.layout import AUTO
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC
 from decoupled_diloco.spool import Spool
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1.tape_pb2 import TapeFrame, TapeInput
@@ -211,7 +211,7 @@ class TapeSession:
         self._record_buffered()
         if self._writer is None:
             settings = self._state.settings
-            is_open = settings.strategy == AUTO or settings.recipe == FAST
+            is_open = settings.strategy == AUTO or settings.recipe != CLASSIC
             if is_open and not self._state.num_fragments:
                 # The header names the strategy, H and P, which the first join chooses. A term that
                 # ends before that has nothing to replay, and leaves no tape.

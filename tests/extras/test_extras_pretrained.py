@@ -53,7 +53,8 @@ def test_fleet_survives_a_kill_and_exports_the_weights_of_its_learners(tmp_path)
     # With a quorum of both, the run cannot end before the killed learner is back.
     flags = f"--learners 2 --quorum 2 --global-steps {GLOBAL_STEPS} --pace 0.05"
     command = [*DILOCO, "run", "--run-dir", fleet.files.root, *flags.split()]
-    command += ["--num-fragments=6", "--sync-interval=6", "--", sys.executable, SCRIPT]
+    command += ["--recipe=finetune", "--num-fragments=6", "--sync-interval=6"]
+    command += ["--", sys.executable, SCRIPT]
     command += [f"--model={tiny}", f"--output={output}", f"--learning-rate={PEAK}"]
     with python(command) as launcher:
         wait_for(lambda: fleet.global_step() >= 16 or launcher.poll() is not None, timeout_s=200)

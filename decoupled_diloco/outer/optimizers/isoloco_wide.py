@@ -16,7 +16,7 @@ import numpy as np
 from decoupled_diloco.kernels import Floats, linalg
 from decoupled_diloco.outer.optimizer import OuterOptimizer
 from decoupled_diloco.outer.optimizers.isoloco import MIN_NORM, Isoloco
-from decoupled_diloco.recipes import FAST
+from decoupled_diloco.recipes import CLASSIC
 
 logger = logging.getLogger(__name__)
 
@@ -44,8 +44,8 @@ class IsolocoWide(OuterOptimizer):
         return max(_NS_AT_MAX_SIDE * min(width / MAX_SIDE, 1.0), _NS_WHEN_NARROW)
 
     def matrix(self, gradient: Floats) -> None:
-        """See `OuterOptimizer`. Under the recipe `FAST`, elements that are zero stay zero."""
-        if self.run.recipe != FAST:
+        """See `OuterOptimizer`. Except under `CLASSIC`, elements that are zero stay zero."""
+        if self.run.recipe == CLASSIC:
             flatten(gradient)
             return
         # A script that never chose flattening may prune or freeze single weights with a mask.

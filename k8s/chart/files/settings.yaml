@@ -2,7 +2,7 @@
 run:
   run_id: {"default": "run"}
   num_learners: {"default": 4}
-  recipe: {"default": "classic", "choices": ["fast", "classic"]}
+  recipe: {"default": "classic", "choices": ["fast", "finetune", "classic"]}
   quorum: {"default": 1}
   num_fragments: {"default": 24}
   sync_interval: {"default": 24}

@@ -121,7 +121,7 @@
 {{- if and ($v.snapshots).skipData (ne (toString ($v.snapshots).skipData) "discarded") (ne (lower $run.DILOCO_DATA_MODE) "leases") }}
 {{- fail "a number in snapshots.skipData needs a run with run.data_mode leases; set it to discarded" }}
 {{- end }}
-{{- $usual := ternary 12 $declared.run.num_fragments.default (eq (lower ($run.DILOCO_RECIPE | default "")) "fast") }}
+{{- $usual := ternary 12 $declared.run.num_fragments.default (has (lower ($run.DILOCO_RECIPE | default "")) (list "fast" "finetune")) }}
 {{- $fragments := atoi ($run.DILOCO_NUM_FRAGMENTS | default (toString $usual)) }}
 {{- $overlap := atoi ($run.DILOCO_OVERLAP | default (toString $declared.run.overlap.default)) }}
 {{- if and $fragments (ge $overlap $fragments) }}

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout import Layout
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
@@ -18,6 +19,7 @@ from synchronizer_server.core.health.shares import ShareJudge
 from synchronizer_server.core.health.stalls import StallDetector
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.leader.dependencies import Dependencies
+from synchronizer_server.leader.health.flattening import FlatteningMonitor
 from synchronizer_server.leader.health.mistakes import MistakeMonitor
 from synchronizer_server.leader.health.peers import PeerMonitor
 
@@ -54,6 +56,7 @@ class HealthMonitor:
         self._mistakes = MistakeMonitor(self._state, self._warnings)
         self._shares = ShareJudge(self._state)
         self.peers = PeerMonitor(self._state, self._warnings, handle)
+        self._flattening: FlatteningMonitor | None = None
         self._journal = deps.journal
         self._diverged: set[str] = set()
         self._steps_left: dict[str, int | None] = {}
@@ -129,9 +132,14 @@ class HealthMonitor:
             return
         self._absent_since.setdefault(name, self._state.committed)
 
-    def on_published(self, summary: fx.RoundSummary) -> None:
+    def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
         """Takes a published round, and looks for a spike."""
         state = self._state
+        if self._flattening is None:
+            self._flattening = FlatteningMonitor(layout, state.settings, self._warnings)
+        samples = self.peers.samples_of(summary.global_step)
+        self._flattening.on_published(summary.global_step, summary.fragment, samples)
+        self.peers.on_published(summary, layout)
         self._mistakes.on_published()
         for name, message in self._shares.on_published(summary).items():
             self._warnings.set(Reason.WORK_DISCARDED, name, message)

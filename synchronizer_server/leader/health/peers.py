@@ -76,6 +76,10 @@ class PeerMonitor:
         """Keeps the sample of a push until its round is published."""
         self._samples[key.global_step][key.learner_id] = sample
 
+    def samples_of(self, global_step: int) -> list[Floats]:
+        """Returns the samples of a round's pushes, until `on_published` has taken that round."""
+        return [x for x in self._samples.get(global_step, {}).values() if x is not None]
+
     def on_published(self, summary: fx.RoundSummary, layout: Layout) -> None:
         """Takes a published round."""
         if self._judge is None:

@@ -24,7 +24,7 @@ class Rounds:
         shape = (width, width)
         tensors = [TensorSpec(name=f"w{i}", shape=shape, dtype="float32") for i in range(4 * SYNC)]
         layout = layout_in(RUN, tensors)
-        self.known_s = sum(matrix_times_s(layout.fragments[0], RUN))
+        self.known_s = sum(matrix_times_s(layout, RUN)[0])
         self.budget, self.step = FlatteningBudget(layout, RUN, num_shards), 0
 
     def run(self, count, load, *, slowness=1.0, hub=ONE_CORE):
@@ -62,7 +62,7 @@ def test_thousands_of_tiny_matrices_are_not_free():
     layout = layout_in(RUN, tensors)
     assert FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.02)
     assert not FlatteningBudget(layout, RUN, 1).skips(1, 1, ONE_CORE, 0.2)
-    assert not any(matrix_times_s(layout.fragments[0], RunSettings(outer_optimizer="nesterov")))
+    assert not any(matrix_times_s(layout, RunSettings(outer_optimizer="nesterov"))[0])
 
 
 def test_a_busy_machine_stops_soon_tries_rarely_and_resumes_once_it_is_free():

@@ -1,16 +1,27 @@
 """The flattening for wide models: its mathematics, and the tensors that it covers."""
 
 import threading
+from dataclasses import replace
 
 import numpy as np
 import pytest
+from torch import nn
 
 from decoupled_diloco.kernels import backend, linalg, reference, use_threads
 from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
-from decoupled_diloco.outer.matrices import Matrix, MatrixWork, matrices_in, of_vocabulary
+from decoupled_diloco.outer.matrices import (
+    Matrix,
+    MatrixWork,
+    lookup_tables,
+    matrices_in,
+    of_vocabulary,
+)
 from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide, flatten
 from decoupled_diloco.settings import RunSettings
+from learner_client import ModuleParameters
+from learner_client.train.model import build_model
 from synchronizer_server.fragments.merger import Merger, ValidatedGradient
+from tests.support.scripted.learner import SMALL_MODEL
 
 
 def normal(*shape):
@@ -155,11 +166,34 @@ def test_layers_as_wide_as_an_embedding_is_long_are_not_spared():
     assert of_vocabulary(layout) == {*embeddings, "out"}
 
 
-@pytest.mark.parametrize(("merge", "spared"), [(3, {"a", "b", "c"}), (4, set())])
-def test_the_first_merges_spare_an_output_layer_of_any_name(merge, spared):
-    run = RunSettings(
-        outer_optimizer="isoloco-wide", strategy="balanced", num_fragments=2, overlap=1
-    )
+def test_an_embedding_that_is_tied_to_the_output_layer_is_no_lookup_table():
+    model = nn.Sequential(nn.Embedding(50, 16), nn.Embedding(8, 16), nn.Linear(16, 50))
+    assert tables_of(model) == {"0.weight", "1.weight"}
+    model[2].weight = model[0].weight
+    assert tables_of(model) == {"1.weight"}
+
+
+def test_the_shipped_model_has_a_lookup_table_only_if_it_is_untied():
+    assert not tables_of(build_model(SMALL_MODEL, 0))
+    untied = build_model(replace(SMALL_MODEL, tie_embeddings=False), 0)
+    assert tables_of(untied) == {"model.embed_tokens.weight"}
+
+
+def tables_of(model):
+    return lookup_tables(layout_in(RunSettings.from_recipe(), ModuleParameters(model).tensors))
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "merge", "spared"),
+    [
+        ("isoloco-wide", 3, {"a", "b", "c"}),
+        ("isoloco-wide", 4, set()),
+        ("isoloco-dense", 3, {"a", "b", "c"}),
+        ("isoloco-dense", 4, {"a"}),
+    ],
+)
+def test_the_first_merges_spare_an_output_layer_of_any_name(optimizer, merge, spared):
+    run = RunSettings(outer_optimizer=optimizer, strategy="balanced", num_fragments=2, overlap=1)
     shapes = {"a": (50, 16), "b": (49, 16), "c": (16, 50), "d": (32, 16), "e": (2, 16, 20)}
     roles = dict.fromkeys(shapes, Role.BODY) | {"a": Role.EMBEDDING}
     tensors = [

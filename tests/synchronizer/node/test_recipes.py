@@ -70,6 +70,16 @@ def of_recipe(run):
         ({}, FAST, "recipe fast (the default"),
         ({"quorum": 2}, dataclasses.replace(FAST, quorum=2), "recipe fast (the default"),
         ({"recipe": "classic"}, CLASSIC, "recipe classic (as given)"),
+        (
+            {"recipe": "finetune"},
+            dataclasses.replace(FAST, recipe="finetune", outer_optimizer="nesterov"),
+            "recipe finetune (as given)",
+        ),
+        (
+            {"recipe": "fast", "outer_optimizer": "isoloco-wide"},
+            dataclasses.replace(FAST, outer_optimizer="isoloco-wide"),
+            "recipe fast (as given): isoloco-wide at rate 0.4",
+        ),
         ({"codec_up": "bf16"}, CLASSIC, "recipe classic (because codec_up is given"),
         ({"overlap": 12}, RunSettings(overlap=12), "recipe classic (because overlap is given"),
         (
@@ -192,3 +202,42 @@ async def test_the_interval_of_the_first_join_lasts(why, tmp_path, monkeypatch, 
     (store / "settings.json").unlink()
     shutil.rmtree(store / "tape")
     assert of_recipe(choose(store).run) == of_recipe(run)
+
+
+@pytest.mark.parametrize(
+    ("began", "given", "optimizer"),
+    [
+        ({}, {"recipe": "finetune"}, "nesterov"),
+        ({}, {"recipe": "finetune", "outer_optimizer": "sgd"}, "sgd"),
+        ({"outer_optimizer": "isoloco"}, {"recipe": "finetune"}, "nesterov"),
+        ({"recipe": "finetune"}, {"recipe": "fast"}, "isoloco-dense"),
+        ({"recipe": "finetune", "outer_optimizer": "sgd"}, {"recipe": "finetune"}, "sgd"),
+        ({"recipe": "fast", "outer_optimizer": "isoloco-wide"}, {"recipe": "fast"}, "isoloco-wide"),
+        ({}, {"recipe": "classic"}, "isoloco-dense"),
+    ],
+)
+def test_only_a_change_to_or_from_finetune_replaces_a_stored_optimizer(
+    began, given, optimizer, tmp_path, monkeypatch
+):
+    first = resolve(began, {}, None, default_run_id="run")
+    stored = of_recipe(first.run.value)
+    file = tmp_path / "config.toml"
+    file.write_text(first.to_toml())
+    monkeypatch.setattr("synchronizer_server.node.run_settings.stored_settings", lambda *_: stored)
+    for run in (
+        resolve(given, {}, None, default_run_id="run", stored=file, begun=stored).run.value,
+        choose(tmp_path, **given).run,
+    ):
+        assert (run.outer_optimizer, run.outer_learning_rate) == (optimizer, 0.4)
+        assert run.num_fragments == stored["num_fragments"]
+
+
+@pytest.mark.parametrize(
+    ("given", "optimizer"), [({}, "isoloco-wide"), ({"recipe": "finetune"}, "nesterov")]
+)
+def test_the_chart_keeps_a_stored_flattening_unless_it_names_finetune(
+    given, optimizer, tmp_path, monkeypatch
+):
+    stored = of_recipe(RunSettings.from_recipe(outer_optimizer="isoloco-wide"))
+    monkeypatch.setattr("synchronizer_server.node.run_settings.stored_settings", lambda *_: stored)
+    assert choose(tmp_path, listing(tmp_path, **given)).run.outer_optimizer == optimizer

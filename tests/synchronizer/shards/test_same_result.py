@@ -1,18 +1,22 @@
 """The published model does not depend on the number of shards."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from benchmarks.harness.polling import until
 from decoupled_diloco.errors import Reason
+from decoupled_diloco.layout import Role
+from decoupled_diloco.outer.optimizers.isoloco_dense import IsolocoDense
 from decoupled_diloco.rpc.wire import version_to
 from decoupled_diloco.v1 import admin_pb2
 from synchronizer_server.core.damping import Damper
 from synchronizer_server.leader.health.peers import PeerMonitor
 from synchronizer_server.shards.session import Shard
 from tests.support.outer_optimizers import outer_settings
+from tests.support.synchronizer import shard_kit
 from tests.support.synchronizer.fake_learner import ACCEPTED, REFUSED
 from tests.support.synchronizer.shard_kit import (
     NUM_FRAGMENTS,
@@ -69,6 +73,23 @@ async def test_learners_get_the_same_bits_from_one_two_and_four_shards(tmp_path,
 @pytest.mark.parametrize("name", RUNS)
 async def test_every_outer_optimizer_and_merge_gives_the_same_bits(tmp_path, name):
     await results_of(lambda x: x.rounds(NUM_FRAGMENTS + 2), tmp_path, settings_for(**RUNS[name]))
+
+
+async def test_all_shards_spare_a_lookup_table_after_the_warm_up(tmp_path, monkeypatch):
+    table, *others = shard_kit.TENSORS
+    monkeypatch.setattr(shard_kit, "TENSORS", [replace(table, role=Role.EMBEDDING), *others])
+    monkeypatch.setattr(IsolocoDense, "vocabulary_warm_up", 0)
+
+    async def digests_with(optimizer, counts):
+        # Under classic, no round skips the flattening on a busy machine.
+        run = settings_for(recipe="classic", outer_optimizer=optimizer)
+        return await results_of(
+            lambda x: x.rounds(NUM_FRAGMENTS), tmp_path / optimizer, run, counts
+        )
+
+    dense = await digests_with("isoloco-dense", (1, 3))
+    plain = await digests_with("nesterov", (1,))
+    assert len(set(dense) & set(plain)) == 1
 
 
 @pytest.mark.parametrize(

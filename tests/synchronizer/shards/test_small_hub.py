@@ -26,7 +26,12 @@ def warnings_of(fleet):
 
 
 @pytest.mark.parametrize(
-    ("lacking", "remedy"), [("has_c_kernels", "gcc"), ("can_skip_flattening", "upgrade the shards")]
+    ("lacking", "remedy"),
+    [
+        ("has_c_kernels", "gcc"),
+        ("can_skip_flattening", "upgrade the shards"),
+        ("can_spare_tables", "upgrade the shards"),
+    ],
 )
 async def test_all_take_the_plain_step_if_one_cannot_flatten(
     tmp_path, monkeypatch, lacking, remedy
@@ -43,7 +48,7 @@ async def test_all_take_the_plain_step_if_one_cannot_flatten(
         assert fleet.digests() == plain
         assert remedy in warnings_of(fleet)
         is_told_nesterov = odd["shard"].run_settings.outer_optimizer == "nesterov"
-        assert is_told_nesterov == (lacking == "can_skip_flattening")
+        assert is_told_nesterov == (lacking != "has_c_kernels")
 
 
 async def test_shards_flatten_once_they_reach_each_other(tmp_path, monkeypatch):

@@ -1,0 +1,18 @@
+"""The default outer optimizer: IsoLoCo for the dense layers, and Nesterov's step for tables."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide
+
+
+class IsolocoDense(IsolocoWide):
+    """Like `IsolocoWide`, but never flattens a lookup table.
+
+    Only weight decay moves a row that no batch looks up. Flattening would take that for a weak
+    direction and amplify it, so the row would shrink many times faster than the script intends.
+    """
+
+    defaults: ClassVar = {}
+    spares_lookup_tables = True

@@ -1,0 +1,90 @@
+"""Recommends the recipe ``finetune`` to a run that flattening holds back.
+
+Flattening shortens the strongest directions of a merged gradient. If the model still has far to go
+along them, the learners push the same directions again in every sync. The monitor measures that
+*persistence*: the cosine between a fragment's pushes in two consecutive merges.
+
+It only warns, because the first syncs of pre-training look the same, and flattening gains most
+there. See docs/outer-optimizers.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection
+from statistics import median
+from typing import Final
+
+import numpy as np
+
+from decoupled_diloco.errors import Reason
+from decoupled_diloco.kernels import Doubles, Floats
+from decoupled_diloco.layout import Layout
+from decoupled_diloco.recipes import FAST, WIDE_OPTIMIZERS
+from decoupled_diloco.settings import RunSettings
+from synchronizer_server.merge.flattening import flattened_matrices
+from synchronizer_server.stats.run_warnings import RunWarnings
+
+_HIGH: Final = 0.75
+_LOW: Final = 0.6
+"""The median persistence above which the warning is raised, and below which it is resolved."""
+_IGNORED_SYNCS: Final = 5
+_JUDGED_SYNCS: Final = 5
+_MIN_SIDE: Final = 64
+"""A narrower matrix has so few directions that flattening takes little from the strongest."""
+_SUBJECT: Final = "recipe"
+
+
+class FlatteningMonitor:
+    """Raises and resolves the warning ``FLATTENING_SLOWS``, from the samples of the pushes."""
+
+    def __init__(self, layout: Layout, run: RunSettings, warnings: RunWarnings) -> None:
+        self._warnings = warnings
+        self._first_step = _IGNORED_SYNCS * layout.num_fragments
+        self._fragments = _find_wide_fragments(layout, run)
+        self._directions: dict[int, Doubles] = {}
+        self._cosines: deque[float] = deque(maxlen=_JUDGED_SYNCS * len(self._fragments))
+        self._is_raised = False
+
+    def on_published(self, global_step: int, fragment: int, samples: Collection[Floats]) -> None:
+        """Takes the samples of a round's pushes, each a finite fp32 [n]."""
+        if fragment not in self._fragments or not samples:
+            return
+        total = np.sum(list(samples), axis=0, dtype=np.float64)
+        norm = math.sqrt(total @ total)
+        if not norm:
+            return
+        previous = self._directions.get(fragment)
+        self._directions[fragment] = total / norm
+        if previous is not None and global_step > self._first_step:
+            self._cosines.append(float(previous @ total) / norm)
+        if len(self._cosines) == self._cosines.maxlen:
+            self._report(median(self._cosines))
+
+    def _report(self, persistence: float) -> None:
+        if persistence < _LOW:
+            self._is_raised = False
+            self._warnings.resolve(Reason.FLATTENING_SLOWS, _SUBJECT)
+        elif persistence > _HIGH and not self._is_raised:
+            self._is_raised = True
+            self._warnings.warn(
+                Reason.FLATTENING_SLOWS,
+                _SUBJECT,
+                f"the learners have pushed nearly the same direction for {_JUDGED_SYNCS} syncs "
+                f"(cosine {persistence:.2f}), and flattening shortens the steps along it. If this "
+                "run fine-tunes a model, start or resume it with --recipe finetune. During the "
+                "warm-up of pre-training, this does no harm",
+            )
+
+
+def _find_wide_fragments(layout: Layout, run: RunSettings) -> set[int]:
+    """Returns the fragments that consist mostly of wide, flattened matrices."""
+    found: set[int] = set()
+    if run.recipe != FAST or run.outer_optimizer not in WIDE_OPTIMIZERS:
+        return found  # The operator has chosen how this run merges.
+    for fragment, matrices in zip(layout.fragments, flattened_matrices(layout, run), strict=True):
+        wide = sum(x.rows * x.columns for x in matrices if min(x.rows, x.columns) >= _MIN_SIDE)
+        if wide > fragment.num_elements / 2:
+            found.add(fragment.index)
+    return found

@@ -1,0 +1,62 @@
+"""The leader recommends the recipe finetune while flattening holds a run back."""
+
+import pytest
+import torch
+
+from decoupled_diloco.layout import TensorSpec
+from decoupled_diloco.recipes import RECIPES
+from tests.support.synchronizer import fake_learner
+from tests.support.synchronizer.fake_learner import make_settings, serving
+
+pytestmark = pytest.mark.asyncio
+
+NUM_FRAGMENTS = 2
+
+
+def serve(monkeypatch, recipe="fast", width=64):
+    tensors = [TensorSpec(name=name, shape=(width, 64), dtype="float32") for name in "ab"]
+    monkeypatch.setattr(fake_learner, "TENSORS", tensors)
+    monkeypatch.setattr("synchronizer_server.capacity.flattening._FREE_S", 1e3)
+    settings = make_settings(
+        num_learners=1,
+        num_fragments=NUM_FRAGMENTS,
+        overlap=1,
+        recipe=recipe,
+        outer_optimizer=RECIPES[recipe]["outer_optimizer"],
+    )
+    return serving(settings=settings)
+
+
+async def warnings_after(fleet, learner, num_syncs, draw):
+    for _ in range(num_syncs * NUM_FRAGMENTS):
+        await learner.step()
+        pull = await learner.expect("pull")
+        await learner.push(pull, 0.01 * draw(learner.num_elements(pull.fragment)))
+        await fleet.committed_is(pull.global_step)
+    return [x for x in (await fleet.status()).warnings if x.reason == "FLATTENING_SLOWS"]
+
+
+async def test_a_lasting_direction_is_reported_once_until_it_ends(monkeypatch):
+    async with serve(monkeypatch) as fleet:
+        [learner] = await fleet.seeded("a")
+        assert not await warnings_after(fleet, learner, 9, torch.ones)
+        [warning] = await warnings_after(fleet, learner, 3, torch.ones)
+        assert (warning.count, warning.resolved) == (1, False)
+        assert "--recipe finetune" in warning.message
+        [warning] = await warnings_after(fleet, learner, 4, torch.randn)
+        assert (warning.count, warning.resolved) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "width", "draw"),
+    [
+        ("fast", 64, torch.randn),
+        ("fast", 64, torch.zeros),
+        ("fast", 8, torch.ones),
+        ("finetune", 64, torch.ones),
+    ],
+)
+async def test_other_runs_get_no_advice(monkeypatch, recipe, width, draw):
+    async with serve(monkeypatch, recipe, width) as fleet:
+        [learner] = await fleet.seeded("a")
+        assert not await warnings_after(fleet, learner, 11, draw)
