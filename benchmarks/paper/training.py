@@ -9,7 +9,7 @@ import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, NotRequired, Protocol, TypedDict
 
 import numpy as np
 from torch import Tensor
@@ -121,6 +121,8 @@ class Trained:
         cpu_s: processor time, seconds.
         accuracy: on held-out images.
         mean_age: merges of its fragment that the base of a merged push had missed.
+        initial_loss: the held-out loss before the first step.
+        forgetting: the mean squared change of the outputs for inputs that were not trained on.
     """
 
     loss: float
@@ -134,6 +136,17 @@ class Trained:
     num_failovers: int = 0
     accuracy: float | None = None
     mean_age: float | None = None
+    initial_loss: float | None = None
+    forgetting: float | None = None
+
+
+class Scores(TypedDict):
+    """The fields of `Trained` that a workload measures."""
+
+    loss: float
+    accuracy: NotRequired[float | None]
+    initial_loss: NotRequired[float]
+    forgetting: NotRequired[float]
 
 
 class Workload(Protocol):
@@ -142,10 +155,8 @@ class Workload(Protocol):
     def trainer(self, trial: Trial, num_global_steps: int) -> Trainer:
         """Returns the maker of a trial's learners, whose schedule has this length."""
 
-    def measure(
-        self, trial: Trial, layout: Layout, vectors: list[Tensor]
-    ) -> tuple[float, float | None]:
-        """Returns the held-out loss and any accuracy of the model with these fragments."""
+    def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> Scores:
+        """Evaluates the model with these fragments."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,14 +182,12 @@ class _Shipped:
             parameters.write_fragment(fragment, vector)
         return model
 
-    def measure(
-        self, trial: Trial, layout: Layout, vectors: list[Tensor]
-    ) -> tuple[float, float | None]:
+    def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> Scores:
         model, tokens = self.model_of(trial, layout, vectors), self.corpus.held_out
         if isinstance(model, SmallModel):
-            return held_out_loss(model, tokens), None
+            return Scores(loss=held_out_loss(model, tokens))
         result = evaluate(model, tokens, sequence_length=SEQUENCE_LENGTH, batch_size=64)
-        return result.loss, result.accuracy
+        return Scores(loss=result.loss, accuracy=result.accuracy)
 
 
 def train(trial: Trial, corpus: Corpus, start: Weights | None = None) -> Trained:
@@ -191,9 +200,9 @@ def train_workload(trial: Trial, workload: Workload) -> Trained:
     began = time.process_time()
     if trial.data_parallel:
         layout, vectors, num_tokens = _train_alone(trial, workload)
-        loss, accuracy = workload.measure(trial, layout, vectors)
+        scores = workload.measure(trial, layout, vectors)
         cpu_s = time.process_time() - began
-        return Trained(loss=loss, accuracy=accuracy, num_tokens=num_tokens, cpu_s=cpu_s)
+        return Trained(**scores, num_tokens=num_tokens, cpu_s=cpu_s)
     recorder = RelayedTape(trial.sites) if trial.sites else SyntheticTape()
     probe = workload.trainer(trial, trial.steps)()
     layout = layout_in(trial.run, probe.parameters.tensors)
@@ -221,10 +230,9 @@ def train_workload(trial: Trial, workload: Workload) -> Trained:
             on_round=count_ages,
             host=MomentumResettingHost(trainer, layout) if trial.momentum_reset else None,
         )
-    loss, accuracy = workload.measure(trial, result.layout, result.published)
+    scores = workload.measure(trial, result.layout, result.published)
     return Trained(
-        loss=loss,
-        accuracy=accuracy,
+        **scores,
         num_tokens=result.num_tokens,
         cpu_s=time.process_time() - began,
         goodput=outcome.availability.goodput,

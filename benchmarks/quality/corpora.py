@@ -19,6 +19,7 @@ from benchmarks.quality.runs import (
     LORA,
     MLP,
     MOE,
+    NARROW_TASKS,
     SGD,
     SMALL,
     VISION,
@@ -82,7 +83,7 @@ def write_pinned_corpora(folder: Path, sources: Sequence[str]) -> dict[str, Corp
     other = write_text(headers, folder / FINE_TUNED, 0.05)
     write_image_corpus((), folder / CONVNET)
     return {
-        **dict.fromkeys((ONE_LAYER, MILLION, SMALL, EXPERTS, SGD, MLP), text),
+        **dict.fromkeys((ONE_LAYER, MILLION, SMALL, EXPERTS, SGD, MLP, *NARROW_TASKS), text),
         **dict.fromkeys((FINE_TUNED, LORA, DISTILGPT2), other),
         CONVNET: open_corpus(folder / CONVNET),
     }

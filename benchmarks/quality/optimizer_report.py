@@ -72,14 +72,38 @@ def _gains_kept(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
             }
 
 
+def _harms(pairs: Pairs, complete: Complete) -> Iterator[dict[str, str]]:
+    def mean(cell: Contender, name: str) -> float:
+        return fmean(getattr(x, name) or 0.0 for x in complete[cell].ours)
+
+    def improvement(cell: Contender) -> float:
+        return mean(cell, "initial_loss") - mean(cell, "loss")
+
+    for fleet, other in pairs:
+        if fleet in complete and other in complete:
+            forgotten = mean(other, "forgetting")
+            yield {
+                "table": fleet.table,
+                "run": fleet.name,
+                "against": other.name,
+                "% of improvement": f"{100 * improvement(fleet) / improvement(other):.0f}",
+                "loss ratio": f"{mean(fleet, 'loss') / mean(other, 'loss'):.2f}",
+                "forgetting ratio": (
+                    f"{mean(fleet, 'forgetting') / forgotten:.2f}" if forgotten else "-"
+                ),
+            }
+
+
 def optimizer_markdown(contest: Contest, complete: Complete) -> str:
     """Returns every table that has a line."""
     parts = [
-        f"{len(complete)} of {len(contest.cells())} cells. Held-out nats per byte; mean and "
+        f"{len(complete)} of {len(contest.cells())} cells. Held-out {contest.unit}; mean and "
         f"standard deviation over seeds {', '.join(map(str, contest.seeds))}. Searches use seed 0.",
     ]
     if lines := list(_gains_kept(contest.gains, complete)):
         parts += ["## Gain over the baseline", table_of(lines)]
+    if lines := list(_harms(contest.harms, complete)):
+        parts += ["## Improvement and forgetting", table_of(lines)]
     for title, pairs in contest.pairs.items():
         if lines := list(_compared(pairs, complete)):
             parts += [f"## {title}", table_of(lines)]

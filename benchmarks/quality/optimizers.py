@@ -83,11 +83,15 @@ class Contest:
     Attributes:
         pairs: further comparisons by title, of each first contender with the second.
         gains: asks how much the first keeps of the second's gain over their common baseline.
+        harms: compares the first's improvement in loss, and its forgetting, with the second's.
+        unit: what the losses are.
     """
 
     contenders: Sequence[Contender]
     pairs: Mapping[str, Pairs] = field(default_factory=dict)
     gains: Pairs = ()
+    harms: Pairs = ()
+    unit: str = "nats per byte"
     seeds: tuple[int, ...] = SEEDS
 
     def cells(self) -> Sequence[Contender]:

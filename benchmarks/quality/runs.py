@@ -25,7 +25,7 @@ from benchmarks.paper.training import (
     train_data_parallel,
     train_workload,
 )
-from benchmarks.quality import scripts
+from benchmarks.quality import narrow_tasks, scripts
 from decoupled_diloco.storage.files import write_file
 from diloco_fleet.report.records import read_metrics
 from diloco_fleet.run_files import SYNCHRONIZER, RunFiles
@@ -40,6 +40,13 @@ SMALL, EXPERTS = "small-dense", "small-experts"
 """`DENSE` and `MOE` on the pinned text."""
 SGD, LORA, MLP, CONVNET, DISTILGPT2 = "sgd", "lora", "text-mlp", "convnet", "distilgpt2"
 """See `scripts`."""
+NARROW_TASKS: Final = {
+    "classifier": narrow_tasks.classifier,
+    "subspace": narrow_tasks.subspace,
+    "sparse-tables": narrow_tasks.sparse_tables,
+    "state-space": narrow_tasks.state_space,
+    "smooth-regression": narrow_tasks.smooth_regression,
+}
 _TRIAL_MODELS: Final = {
     FINE_TUNED: ONE_LAYER,
     LORA: ONE_LAYER,
@@ -63,6 +70,8 @@ _STEP_S: Final = {
     MLP: (1e-3, 1e-6),
     CONVNET: (2e-3, 5e-6),
     DISTILGPT2: (6e-2, 8e-4),
+    **dict.fromkeys(NARROW_TASKS, (2e-3, 1e-6)),
+    "classifier": (1e-2, 5e-5),
 }
 """Processor time of an inner step, and of each of its tokens, at a `slowness_here` of 1."""
 _FUSED_STEP_S: Final = {
@@ -179,6 +188,8 @@ def _pre_trained(data: Path) -> Weights:
 
 @cache
 def _script(model: str, data: Path) -> scripts.Script:
+    if model in NARROW_TASKS:
+        return NARROW_TASKS[model]()
     trial = Run(model=model, steps=100, batch=512, learning_rate=0.01).trial()
     if model == SGD:
         return scripts.transformer_with_sgd(data, trial)
@@ -194,7 +205,7 @@ def perform(run: Run, data: Path, slowness: float = 1.0) -> Trained:
 
     `FINE_TUNED` and `LORA` are pre-trained on the corpus beside theirs that is named `ONE_LAYER`.
     """
-    if run.model in {SGD, LORA, MLP, CONVNET, DISTILGPT2}:
+    if run.model in {SGD, LORA, MLP, CONVNET, DISTILGPT2, *NARROW_TASKS}:
         return train_workload(run.trial(), _script(run.model, data))
     corpus = open_corpus(data)
     if run.model == FINE_TUNED:

@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,6 +19,7 @@ from benchmarks.paper.training import (
     ONE_LAYER,
     SEQUENCE_LENGTH,
     SHAPES,
+    Scores,
     Trial,
     Weights,
     settings_for,
@@ -38,28 +39,31 @@ from learner_client.train.schedule import learning_rate_at
 from learner_client.train.settings import TrainSettings
 
 Samples = tuple[Tensor, Tensor]
-"""Inputs and class labels, whose first dimension counts the samples."""
+"""Inputs and targets, whose first dimension counts the samples."""
 
 _HELD_OUT_SAMPLES: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A `Workload` that minimizes cross-entropy with the shipped schedule and gradient clipping.
+    """A `Workload` with the shipped schedule and gradient clipping.
 
+    It minimizes cross-entropy if its targets are class labels, and otherwise the squared error.
     A sample counts as `SEQUENCE_LENGTH` tokens of a trial's batch.
 
     Attributes:
-        build: returns the model, which maps inputs to logits.
+        build: returns the model, which maps inputs to logits or predictions.
         train: the training data.
         held_out: the data of the reported loss.
         optimizer: returns the inner optimizer.
+        untuned: returns a model's outputs for inputs that the training should leave alone.
     """
 
     build: Callable[[], nn.Module]
     train: Samples
     held_out: Samples
     optimizer: Callable[..., torch.optim.Optimizer] = build_optimizer
+    untuned: Callable[[Any], Tensor] | None = None
 
     def model(self, seed: int) -> nn.Module:
         """Returns the initial model of a seed."""
@@ -73,18 +77,29 @@ class Script:
         return functools.partial(_ScriptTrainee, self, trial, settings)
 
     @torch.no_grad()
-    def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> tuple[float, None]:
+    def measure(self, trial: Trial, layout: Layout, vectors: list[Tensor]) -> Scores:
         """See `Workload`."""
-        parameters = ModuleParameters(model := self.model(trial.seed), frozen_weights="fixed")
+        initial = self.model(trial.seed)
+        model = self.model(trial.seed)
+        parameters = ModuleParameters(model, frozen_weights="fixed")
         for fragment, vector in zip(layout.fragments, vectors, strict=True):
             parameters.write_fragment(fragment, vector)
-        inputs, labels = self.held_out
-        batches = zip(inputs.split(128), labels.split(128), strict=True)
-        return sum(len(x) * float(_loss(model, x, y)) for x, y in batches) / len(inputs), None
+        scores = Scores(loss=self._evaluate(model), initial_loss=self._evaluate(initial))
+        if self.untuned is not None:
+            change = functional.mse_loss(self.untuned(model), self.untuned(initial))
+            scores["forgetting"] = float(change)
+        return scores
+
+    def _evaluate(self, model: nn.Module) -> float:
+        inputs, targets = self.held_out
+        batches = zip(inputs.split(128), targets.split(128), strict=True)
+        return sum(len(x) * float(_loss(model, x, y)) for x, y in batches) / len(inputs)
 
 
-def _loss(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
-    return functional.cross_entropy(model(inputs).flatten(0, -2), labels.flatten())
+def _loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+    if targets.is_floating_point():
+        return functional.mse_loss(model(inputs), targets)
+    return functional.cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
 
 
 class _ScriptTrainee:

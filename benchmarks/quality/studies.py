@@ -1,4 +1,4 @@
-"""The forms of `make quality` with few learners: the two recipes, and the parts of flattening."""
+"""The forms of `make quality` with few learners: the recipes, and the parts of flattening."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.quality.runs import (
 )
 from benchmarks.quality.search import BETA1, RATE, with_values
 from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE
-from decoupled_diloco.recipes import CLASSIC, FAST, RECIPES
+from decoupled_diloco.recipes import CLASSIC, FAST, FINETUNE, RECIPES
 from decoupled_diloco.settings import RunSettings
 
 NESTEROV, ISOLOCO_WIDE = "nesterov", "isoloco-wide"
@@ -83,7 +83,12 @@ def _recipe(name: str, learners: int = 2) -> dict[str, object]:
 
 def _both_recipes(job: Contender, learners: int = 2, band: int = 0) -> tuple[Contender, Contender]:
     size = f"M = {learners}"
-    fast = job.vary(f"{size}, {FAST}", _recipe(FAST, learners) | {"band": band})
+    values = _recipe(FAST, learners) | {"band": band}
+    # Only the MLP has a lookup table. On the others, both optimizers give the same bits, so one set
+    # of runs serves for both.
+    if isinstance(job.origin, Run) and job.origin.model != MLP:
+        values["outer_optimizer"] = ISOLOCO_WIDE
+    fast = job.vary(f"{size}, {FAST}", values)
     return fast, job.vary(f"{size}, {CLASSIC}", _recipe(CLASSIC, learners))
 
 
@@ -144,7 +149,28 @@ def _distilgpt2() -> Contest:
     return _comparing([_both_recipes(job)])
 
 
+def _narrow() -> Contest:
+    """Compares the recipes at rates that a script brings along, without any search."""
+    tasks = (  # model, steps, samples per step, rates
+        ("subspace", 240, 64, (1e-4, 1e-3)),
+        ("sparse-tables", 360, 256, (2e-2,)),
+        ("state-space", 360, 32, (3e-3,)),
+        ("smooth-regression", 360, 64, (3e-3,)),
+        ("classifier", 144, 16, (2e-5, 1e-4, 1e-3)),
+    )
+    harms = []
+    for model, steps, samples, rates in tasks:
+        for rate in rates:
+            run = Run(model=model, steps=steps, batch=samples * SEQUENCE_LENGTH, learning_rate=rate)
+            table = f"{model} at rate {rate:g}"
+            classic = Contender(table, CLASSIC, with_values(run, _recipe(CLASSIC)))
+            harms += [(classic.vary(name, _recipe(name)), classic) for name in (FAST, FINETUNE)]
+    cells = dict.fromkeys(cell for pair in harms for cell in pair)
+    return Contest(list(cells), harms=harms, unit="cross-entropy or squared error")
+
+
 STUDIES: Final = {
+    "narrow": _narrow(),
     "recipes": _recipes(),
     "million": _million(),
     "distilgpt2": _distilgpt2(),

@@ -182,3 +182,17 @@ def test_the_form_sites_writes_its_tables_without_a_suite(tmp_path, monkeypatch)
     monkeypatch.setattr("benchmarks.quality.__main__.measure_sites", lambda *_: "| table |")
     CliRunner().invoke(main, ["--form=sites", f"--results={tmp_path}"], catch_exceptions=False)
     assert (tmp_path / "sites.md").read_text() == "| table |"
+
+
+def test_harm_is_judged_by_the_improvement_and_the_forgetting_of_classic():
+    form = STUDIES["narrow"]
+    scores = {"classic": (1.0, 0.1), "fast": (2.0, 0.6), "finetune": (0.8, 0.1)}
+    results = {}
+    for run in runs_left(form, {}):
+        loss, forgetting = scores[value_of(run, "recipe")]
+        results[run] = Trained(
+            loss=loss, initial_loss=3.0, forgetting=forgetting, num_tokens=1, cpu_s=1.0, merges=9.0
+        )
+    text = optimizer_markdown(form, survey(form, results)[0])
+    assert "| classifier at rate 2e-05 | fast | classic | 50 | 2.00 | 6.00 |" in text
+    assert "| classifier at rate 2e-05 | finetune | classic | 110 | 0.80 | 1.00 |" in text
