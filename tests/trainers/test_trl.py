@@ -56,7 +56,7 @@ def test_learners_train_on_disjoint_data_and_the_exported_adapter_gives_their_lo
     assert "learner_client" not in SCRIPT.read_text()
     flags = f"--learners 2 --quorum 2 --global-steps {GLOBAL_STEPS} --integration trl"
     flags += " --automatic declared"
-    flags += " --recipe fast --num-fragments 4 --sync-interval 4"
+    flags += " --recipe finetune --num-fragments 4 --sync-interval 4"
     with fleet.running(*flags.split(), "--", "python", "-c", RECORDING, SCRIPT) as run:
         fleet.wait_for_global_step(8)
         fleet.kill("learner-1")
