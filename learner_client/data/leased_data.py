@@ -483,7 +483,11 @@ class LeasedData:
         with self._lock:
             return {x.source: own for x in self._sources.queues.values() if (own := x.claims)}
 
-    def failed_on(self) -> dict[DataSource, list[Lease]]:
+    def failed_on(self) -> list[Lease]:
+        """Returns the `list_failures` of the unnamed source."""
+        return self.list_failures().get(self._sources.unnamed.source, [])
+
+    def list_failures(self) -> dict[DataSource, list[Lease]]:
         """Returns the samples that the script was given and did not train on, if it has failed."""
         with self._lock:
             queues = self._sources.queues.values()

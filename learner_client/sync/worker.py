@@ -473,7 +473,7 @@ class Worker:
         state = self._exchange.connection.state
         if grant is not None and state not in (State.FENCED, State.REFUSED):
             data = self._exchange.data
-            failed_on = data.failed_on()
+            failed_on = data.list_failures()
             request = synchronizer_pb2.LeaveRequest(
                 learner_id=self._identity.learner_id,
                 incarnation=incarnation_to(grant.incarnation),

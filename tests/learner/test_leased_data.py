@@ -301,6 +301,6 @@ def test_prefetched_samples_of_a_mixture_stay_untrained_in_their_sources():
     num_web = sum(index < 300 for _, index in first)
     assert data.trained(8).named == {"web": (1, num_web), "code": (1, 8 - num_web)}
     data.has_failed = lambda: True
-    assert [x.start for [x] in data.failed_on().values()] == [num_web, 8 - num_web]
+    assert [x.start for [x] in data.list_failures().values()] == [num_web, 8 - num_web]
     data.lost()
     assert data.trained(8) == LeaseProgress(is_lost=True)
