@@ -287,7 +287,7 @@ def test_help_lists_the_everyday_commands_first() -> None:
 )
 def test_help_shows_the_recipe_that_the_command_takes(words: str, recipe: str) -> None:
     text = " ".join(diloco(*words.split()).output.split())
-    assert f"[one of fast, classic] [default: {recipe}]" in text
+    assert f"[one of fast, finetune, classic] [default: {recipe}]" in text
     assert "must exceed overlap [default: 12 with recipe fast, 24 with classic]" in text
 
 
