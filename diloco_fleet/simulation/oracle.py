@@ -14,7 +14,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, Sum
 from decoupled_diloco.layout import Layout, Role, ranges_of
 from decoupled_diloco.outer import FragmentState, GatedAdam, OuterSettings, OuterStep, ShardedState
-from decoupled_diloco.outer.matrices import MatrixWork, matrices_in, of_vocabulary
+from decoupled_diloco.outer.matrices import MatrixWork, lookup_tables, matrices_in, of_vocabulary
 from decoupled_diloco.outer.measuring import locally
 from decoupled_diloco.outer.optimizers.cgad import gate_at
 from decoupled_diloco.outer.optimizers.heloco import correcting
@@ -382,8 +382,7 @@ class Oracle:
         if settings.outer_optimizer in {"isoloco-wide", "isoloco-dense"}:
             spared = of_vocabulary(self._layout) if is_early else set()
             if settings.outer_optimizer == "isoloco-dense":
-                untied = (x for x in self._layout.tensors if not x.aliases)
-                spared |= {x.name for x in untied if x.role is Role.EMBEDDING}
+                spared |= lookup_tables(self._layout)
             matrices = matrices_in(spec.pieces, spared)
             MatrixWork(list(matrices), self._flatten).apply(vector := merged.dense())
             return Sum(vector)
