@@ -56,8 +56,11 @@ def test_settings_that_conflict_with_the_mode_are_refused(changes, why):
 
 def test_too_few_tensors_raise_an_error_that_names_a_working_strategy():
     model = torch.nn.Linear(8, 8)
-    with pytest.raises(UsageError, match="sub-tensor"), alone(model, settings=None):
+    whole_tensors = make_settings(strategy="balanced", overlap=2)
+    with pytest.raises(UsageError, match="sub-tensor"), alone(model, settings=whole_tensors):
         pass
+    with alone(model, settings=None) as learner:
+        assert len(learner.status.versions) > 2
     with alone(model, settings=make_settings(strategy="sub-tensor")) as learner:
         assert len(learner.status.versions) == 4
 
