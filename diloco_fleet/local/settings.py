@@ -429,13 +429,7 @@ def resolve(
     implied = {"run_id": default_run_id, "total_global_steps": num_steps}
     replaced = _replaced_length(sources)
     implied |= dict.fromkeys(replaced, 0)
-
-    def load_run(chosen: _Sources) -> Loaded[RunSettings]:
-        return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
-
-    run = load_run(sources)
-    if outdated := find_outdated(_read(stored, "run"), run.value.recipe):
-        run = load_run(dataclasses.replace(sources, unkept=unkept | outdated))
+    run = _load_run(sources, implied, replaced, begun)
     _refuse_trainer_json(run.value)
     trainer, notes = _load_trainer(run.value, sources)
     if prefers_isoloco and not fleet.value.command and _suits_isoloco(run, trainer.value):
@@ -454,6 +448,23 @@ def resolve(
         notes=(*warnings, *notes),
         left_open=frozenset(LONG_INTERVAL if is_interval_open(run, begun) else ()),
     )
+
+
+def _load_run(
+    sources: _Sources,
+    implied: Mapping[str, object],
+    replaced: frozenset[str],
+    begun: Mapping[str, Any],
+) -> Loaded[RunSettings]:
+    """Loads section ``[run]``, without the stored values that a change of the recipe outdates."""
+
+    def load(chosen: _Sources) -> Loaded[RunSettings]:
+        return load_with_recipe(lambda x: _load("run", chosen, {**implied, **x}, replaced), begun)
+
+    run = load(sources)
+    if outdated := find_outdated(_read(sources.stored, "run"), run.value.recipe):
+        return load(dataclasses.replace(sources, unkept=sources.unkept | outdated))
+    return run
 
 
 def _own_variables(environ: Mapping[str, str]) -> dict[str, str]:
