@@ -51,7 +51,7 @@ class FlatteningMonitor:
         """Takes the samples of a round's pushes, each a finite fp32 [n]."""
         if fragment not in self._fragments or not samples:
             return
-        total = np.sum(list(samples), axis=0, dtype=np.float64)
+        total: Doubles = np.array(list(samples), dtype=np.float64).sum(axis=0)
         norm = math.sqrt(total @ total)
         if not norm:
             return
