@@ -42,7 +42,8 @@ def check_frozen_base(
     Raises:
         UsageError: LAYOUT_MISMATCH.
     """
-    different, doubtful = [], []
+    different = []
+    doubtful = []
     for name, digest, dtype in recorded:
         if name not in parameters:
             continue
