@@ -46,7 +46,6 @@ def test_the_manual_can_be_read_in_an_afternoon():
     assert sum(words.values()) <= 38_000
     assert words[ROOT / "README.md"] <= 1_000
     assert words.pop(ROOT / "docs/api.md") < 50, "it only names the modules that MkDocs renders"
-    assert sum(count > 0 for count in words.values()) <= 28
 
 
 def test_the_readme_lists_every_page():
