@@ -27,8 +27,8 @@ from decoupled_diloco.values.curves import check_names
 from learner_client.config.environment import read_environment
 from learner_client.config.settings import EvaluatorSettings
 from learner_client.core.leadership import Move
-from learner_client.island.frames import reaching_ranks
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.frames import reaching_ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.module_buffers import persistent_buffers
 from learner_client.published.following import Follower
 from learner_client.published.loading import Targets

@@ -31,13 +31,13 @@ from decoupled_diloco.layout import layout_in
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import OptimizerState, TrainingState
-from learner_client.automatic.replicas import ReplicaCheck
 from learner_client.data.position import DataPosition
-from learner_client.island.frames import frame_of, value_of
-from learner_client.island.handle_table import HandleTable
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
+from learner_client.island.replicas import ReplicaCheck
+from learner_client.island.rpc.frames import frame_of, value_of
+from learner_client.island.rpc.handle_table import HandleTable
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.safetensors_io import noted, notes_of
 from learner_client.model.tensors import local_tensor

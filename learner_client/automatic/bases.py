@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
-from torch import nn
 from torch.optim import LBFGS
 
 from decoupled_diloco.errors import UsageError
@@ -14,9 +13,6 @@ from learner_client.model.observers import WeightObserver
 from learner_client.model.parameters import ModuleParameters
 from learner_client.model.weight_copies import WeightCopies
 from learner_client.services.script import Guess
-
-if TYPE_CHECKING:  # DTensor is slow to import, and a single process does not need it.
-    from learner_client.island.parameters import IslandParameters
 
 
 class WeightGuess(Guess):
@@ -54,11 +50,31 @@ class UpdateGuess(WeightGuess, WeightObserver):
             parameters.observers.append(self)
 
 
+class ReplicaComparison(Protocol):
+    """Compares the replicas of an island. ``island.replicas.ReplicaCheck`` implements it."""
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the next step may refuse the model."""
+
+    def look_ahead(self) -> None:
+        """Samples the weights with which the next step begins."""
+
+    def after_step(self) -> object:
+        """Counts an inner step, and returns this rank's JSON value for `judge`."""
+
+    def judge(self, rows: Sequence[Any], /) -> str:
+        """Compares the values of all ranks. It returns a warning, or raises ``UsageError``."""
+
+    def close(self) -> None:
+        """Removes the hooks on the model."""
+
+
 class IslandGuess(WeightGuess):
     """A guess that compares the ranks of an island. A single process never calls these hooks."""
 
-    def attach_island(self, parameters: IslandParameters, parts: Sequence[nn.Module]) -> None:
-        """Runs before the join, and may be a collective. ``parts`` still have their wrappers."""
+    def attach_island(self, compare_replicas: Callable[[], ReplicaComparison]) -> None:
+        """Runs before the join. ``compare_replicas`` starts a comparison, and is a collective."""
 
     def after_call(self) -> None:
         """Runs after each call that the ranks make together, which may have written updates."""

@@ -2,31 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
-
-from torch import nn
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from decoupled_diloco.errors import Reason
-from learner_client.automatic.bases import IslandGuess
-
-if TYPE_CHECKING:
-    from learner_client.automatic.replicas import ReplicaCheck
-    from learner_client.island.parameters import IslandParameters
+from learner_client.automatic.bases import IslandGuess, ReplicaComparison
 
 
 class EqualReplicas(IslandGuess):
-    """Runs a `ReplicaCheck` on all ranks, and withholds the pushes of a step that it may refuse."""
+    """Compares the replicas of all ranks, and withholds the pushes of a step that it may refuse."""
 
     name = "equal_replicas"
-    _check: ReplicaCheck | None = None
+    _check: ReplicaComparison | None = None
     _is_joined = False
 
-    def attach_island(self, parameters: IslandParameters, parts: Sequence[nn.Module]) -> None:
+    def attach_island(self, compare_replicas: Callable[[], ReplicaComparison]) -> None:
         """Notes which replicas begin with different weights, which the join then overwrites."""
-        from learner_client.automatic.replicas import ReplicaCheck  # noqa: PLC0415 - needs DTensor
-
-        self._check = ReplicaCheck(parameters, parts, self.script.warn)
+        self._check = compare_replicas()
 
     def on_join(self) -> None:
         """Prepares to watch the first step."""

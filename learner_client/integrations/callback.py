@@ -44,7 +44,7 @@ from learner_client.integrations.schedule import (
     span_of,
 )
 from learner_client.integrations.trackers import Figures
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.deepspeed import is_engine
 from learner_client.model.parts import Model, parts_of
 from learner_client.model.placement import PlacementProvider

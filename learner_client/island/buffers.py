@@ -9,9 +9,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from learner_client.island.frames import reaching_ranks
-from learner_client.island.ranks import Ranks
-from learner_client.island.star import ROOT_RANK
+from learner_client.island.rpc.frames import reaching_ranks
+from learner_client.island.rpc.ranks import Ranks
+from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.model.module_buffers import ModuleBuffers, persistent_buffers
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from learner_client.island import transfers
 from learner_client.island.blocks import Routing, Run, Vector
-from learner_client.island.calls import Call, Calls
+from learner_client.island.rpc.calls import Call, Calls
 from learner_client.model.boxes import whole_box
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.sharding import Holders, Sharding

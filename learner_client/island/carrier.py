@@ -24,11 +24,11 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of_slabs
 from learner_client.core.retry import Backoff
-from learner_client.island.calls import Calls
 from learner_client.island.connections import Connections, part_payload, to_text
-from learner_client.island.messages import Message
 from learner_client.island.mover import FragmentMover
 from learner_client.island.parts import Part
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.messages import Message
 from learner_client.island.shares import relayed
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle, ResidualHandle

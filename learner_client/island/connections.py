@@ -15,9 +15,9 @@ from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from learner_client.island.byte_streams import Windows
-from learner_client.island.calls import Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
+from learner_client.island.rpc.calls import Calls
 from learner_client.island.shares import Encodings
 from learner_client.options import LearnerOptions
 from learner_client.sync.lane import Lane

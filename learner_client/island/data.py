@@ -9,7 +9,7 @@ from decoupled_diloco.errors import Reason, UsageError
 from learner_client.data.leased_data import Index, LeasedData, check_not_in_worker
 from learner_client.data.mixture import Mixture
 from learner_client.island.data_parallel import Batches
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 
 
 class IslandData:

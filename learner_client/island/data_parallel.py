@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decoupled_diloco.errors import Reason, UsageError
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.boxes import Box
 from learner_client.model.views import box_of
 from learner_client.participant import Step

@@ -28,8 +28,8 @@ from learner_client.island.blocks import (
     all_of,
     keys_of,
 )
-from learner_client.island.calls import Call, Calls
 from learner_client.island.parts import Part, parts_of, relieve_root
+from learner_client.island.rpc.calls import Call, Calls
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box, whole_box
 from learner_client.model.buffer_pool import host_vector

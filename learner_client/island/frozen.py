@@ -13,9 +13,9 @@ from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.core.progress import note_progress
 from learner_client.core.rank_table import Column, cells_of
 from learner_client.island.byte_streams import ByteStream, SpreadTensor, Windows
-from learner_client.island.calls import Call, Calls
-from learner_client.island.messages import Message
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.messages import Message
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters

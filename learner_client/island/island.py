@@ -25,14 +25,15 @@ from learner_client.checkpoint.stateful import Stateful
 from learner_client.config.automatic import describe
 from learner_client.core.connection import State
 from learner_client.data.record import Note
-from learner_client.island.calls import Calls
 from learner_client.island.connections import search_of
 from learner_client.island.data import IslandData
 from learner_client.island.data_parallel import find_batches, summed
 from learner_client.island.launchers import link_launchers
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
+from learner_client.island.replicas import ReplicaCheck
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.deepspeed import describe_engine
 from learner_client.model.inner_state import InnerState, OptimizerState
 from learner_client.model.parts import Model, own_names, parts_of
@@ -219,7 +220,7 @@ class Island(Participant):
         check_undeclared_copies(own, self._script.warn)
         self._island_guesses = [x for x in self._guesses if isinstance(x, IslandGuess)]
         for guess in self._island_guesses:
-            guess.attach_island(self._parameters, parts)
+            guess.attach_island(lambda: ReplicaCheck(self._parameters, parts, self._script.warn))
 
     @property
     def metrics(self) -> LearnerCollector | None:

@@ -17,8 +17,8 @@ from learner_client.config.launcher_link import (
     LINKED_KEY,
     TO_ROOT,
 )
-from learner_client.island.ranks import Ranks
-from learner_client.island.star import ROOT_RANK
+from learner_client.island.rpc.ranks import Ranks
+from learner_client.island.rpc.star import ROOT_RANK
 
 
 def link_launchers(ranks: Ranks) -> None:

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from decoupled_diloco.layout import Fragment
 from decoupled_diloco.layout.in_flight import MAX_STAGED
-from learner_client.island.calls import Calls
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle
 

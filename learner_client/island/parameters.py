@@ -13,13 +13,13 @@ from torch.distributed.tensor import DTensor
 from decoupled_diloco.layout import Layout
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.island.buffers import IslandBuffers
-from learner_client.island.calls import Calls
 from learner_client.island.carrier import IslandCarrier
 from learner_client.island.connections import Connections, Search
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.frozen import IslandFrozen
 from learner_client.island.mover import FragmentMover
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.saved_copies import IslandCopies
 from learner_client.island.shares import Shares
 from learner_client.island.whole_model import WholeModel

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from decoupled_diloco.layout import Range
 from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.values.versions import SLAB
-from learner_client.island.star import ROOT_RANK
+from learner_client.island.rpc.star import ROOT_RANK
 
 _RELIEF_SLABS: Final = 4
 """Directing a round costs rank 0 more CPU time than carrying this many slabs."""

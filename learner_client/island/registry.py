@@ -42,9 +42,9 @@ from learner_client.checkpoint.transfer import Incoming, OutgoingTensors
 from learner_client.core.progress import ProgressMeter, note_progress
 from learner_client.core.rank_table import RankTable
 from learner_client.island.byte_streams import ByteStream, SpreadTensor
-from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.saved_copies import IslandCopies, Numbered
 from learner_client.island.state_kinds import StateKinds, whole_key
 from learner_client.island.state_transfer import StateTransfers

@@ -9,10 +9,10 @@ from torch import Tensor
 
 from decoupled_diloco.layout import Fragment
 from learner_client.checkpoint.saved_copies import SavedCopies, is_covered, range_key
-from learner_client.island.calls import Call, Calls
 from learner_client.island.exchange import FragmentExchange
-from learner_client.island.messages import Message
 from learner_client.island.mover import FragmentMover
+from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.messages import Message
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.handles import Published, PublishedHandle
 

@@ -14,10 +14,10 @@ from decoupled_diloco.kernels.formats import Buffers
 from decoupled_diloco.rpc.range_updates import RangeUpdate
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import slab_digests
-from learner_client.island.calls import Call, Calls
 from learner_client.island.exchange import FragmentExchange
-from learner_client.island.messages import Message
 from learner_client.island.parts import Part
+from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.messages import Message
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.carrier import OuterGradient, PushFormat, Values

@@ -11,7 +11,7 @@ from torch import Tensor
 from learner_client.checkpoint.checksums import digest_of_values, digests_of
 from learner_client.checkpoint.outline import Tensors
 from learner_client.checkpoint.resharding import Kind, renamed
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.boxes import Box
 from learner_client.model.inner_state import parameter_of

@@ -31,11 +31,11 @@ from learner_client.checkpoint.transfer import (
 )
 from learner_client.core.progress import ProgressMeter
 from learner_client.island.byte_streams import ByteStream, Windows
-from learner_client.island.calls import Call, Calls
 from learner_client.island.carrier import IslandCarrier
 from learner_client.island.connections import to_text
-from learner_client.island.messages import Message
-from learner_client.island.star import ROOT_RANK
+from learner_client.island.rpc.calls import Call, Calls
+from learner_client.island.rpc.messages import Message
+from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.handles import Handle

@@ -21,7 +21,7 @@ from learner_client.island.blocks import (
     dense_strides,
     keys_of,
 )
-from learner_client.island.calls import Call
+from learner_client.island.rpc.calls import Call
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.copying import copy_all
 

@@ -19,7 +19,7 @@ from decoupled_diloco.layout import Role, TensorSpec
 from decoupled_diloco.layout.parts import impossible
 from learner_client.checkpoint.checksums import digest_of_values
 from learner_client.core.rank_table import Column, cells_of
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.boxes import Box, disjoint, volume
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.parameters import ModuleParameters, plain_name

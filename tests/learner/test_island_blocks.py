@@ -18,9 +18,9 @@ from decoupled_diloco.layout.ranges import cut_fragment
 from decoupled_diloco.values.versions import SLAB
 from learner_client.island import transfers
 from learner_client.island.blocks import Run, Vector
-from learner_client.island.calls import Call
 from learner_client.island.data_parallel import summed
 from learner_client.island.parts import parts_of, relieve_root
+from learner_client.island.rpc.calls import Call
 from learner_client.model.sharding import Holder, Holders, Shard, Sharding
 
 RANKS = range(4)

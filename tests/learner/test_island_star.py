@@ -7,8 +7,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
-from learner_client.island.replies import Replies
-from learner_client.island.star import Star
+from learner_client.island.rpc.replies import Replies
+from learner_client.island.rpc.star import Star
 
 
 @pytest.fixture(autouse=True)

@@ -33,10 +33,10 @@ from learner_client.core.progress import ProgressMeter
 from learner_client.data.position import DataPosition
 from learner_client.integrations.loading import FleetBatchSampler
 from learner_client.island import transfers
-from learner_client.island.calls import Calls
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.ranks import Ranks
 from learner_client.island.registry import IslandRegistry
+from learner_client.island.rpc.calls import Calls
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.parts import module_of
 from learner_client.model.placement import FlatRange, Placement
 from learner_client.model.tensors import bytes_of, local_tensor

@@ -16,7 +16,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from decoupled_diloco import machine
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from tests.support.forking.programs import hash_seed_of
 
 WORLD_SIZE = 4

@@ -18,7 +18,7 @@ from decoupled_diloco import machine
 from learner_client import Island, Learner, OptimizerState, RunSettings
 from learner_client.checkpoint import rank_files
 from learner_client.core.progress import ProgressMeter, note_progress
-from learner_client.island.ranks import Ranks
+from learner_client.island.rpc.ranks import Ranks
 from learner_client.model.tensors import local_tensor
 from tests.support.learner import island_cases as cases
 

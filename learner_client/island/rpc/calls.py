@@ -25,12 +25,12 @@ from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
-from learner_client.island.frames import decode_error, encode_error, reaching_ranks
-from learner_client.island.handle_table import HandleTable
-from learner_client.island.messages import Addressed, Message, Messenger
-from learner_client.island.ranks import Ranks
-from learner_client.island.replies import Replies
-from learner_client.island.star import ROOT_RANK
+from learner_client.island.rpc.frames import decode_error, encode_error, reaching_ranks
+from learner_client.island.rpc.handle_table import HandleTable
+from learner_client.island.rpc.messages import Addressed, Message, Messenger
+from learner_client.island.rpc.ranks import Ranks
+from learner_client.island.rpc.replies import Replies
+from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from learner_client.island.frames import LENGTH_BYTES, frame_of, size_of, value_of
+from learner_client.island.rpc.frames import LENGTH_BYTES, frame_of, size_of, value_of
 
 ROOT_RANK: Final = 0
 

@@ -21,7 +21,7 @@ from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.threads import Thread
 from learner_client.core.rank_table import RankTable, V, split_row
-from learner_client.island.frames import (
+from learner_client.island.rpc.frames import (
     decode_error,
     encode_error,
     frame_of,
@@ -30,7 +30,7 @@ from learner_client.island.frames import (
     tensor_of,
     value_of,
 )
-from learner_client.island.star import ROOT_RANK, Star
+from learner_client.island.rpc.star import ROOT_RANK, Star
 
 T = TypeVar("T")
 R = TypeVar("R")

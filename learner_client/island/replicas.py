@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.kernels import Floats
 from learner_client.island.parameters import IslandParameters
-from learner_client.island.ranks import GROUP_NAME
+from learner_client.island.rpc.ranks import GROUP_NAME
 from learner_client.model.devices import LateCopy
 from learner_client.model.frozen import digest_of_weights
 from learner_client.model.sharding import Holder
