@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from dataclasses import replace
 
 import pytest
 import torch
@@ -101,8 +102,10 @@ async def test_a_layer_that_is_unfrozen_later_is_merged_and_reaches_a_joiner(mod
     model = partly_frozen()
     initial = flat(model[1])
     optimizer = AdamW(p for p in model.parameters() if p.requires_grad)
+    # In four bits, a weight that has hardly moved rounds to no change at all.
+    exact = replace(SETTINGS, codec_up="fp32", codec_down="fp32")
     async with (
-        serving(settings=SETTINGS) as fleet,
+        serving(settings=exact) as fleet,
         learner_of(fleet, "a", model, optimizer, frozen_weights=mode) as learner,
     ):
         await train_until(lambda: learner.global_step >= 12, lambda: descend(model, optimizer))
