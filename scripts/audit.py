@@ -82,10 +82,13 @@ class Package:
 
 
 def read_lock(text: str) -> dict[str, str]:
-    """Pinned versions by canonical name."""
+    """Pinned versions by canonical name, without those that are only for other Pythons."""
     lines = [x.partition("#")[0].strip() for x in text.splitlines()]
-    pairs = (x.split("==") for x in lines if x)
-    return {canonicalize_name(name): version for name, version in pairs}
+    return {
+        canonicalize_name(pin.name): str(pin.specifier).removeprefix("==")
+        for pin in map(Requirement, filter(None, lines))
+        if pin.marker is None or pin.marker.evaluate()
+    }
 
 
 def asked_for() -> list[tuple[Requirement, str]]:

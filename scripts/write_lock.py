@@ -29,6 +29,8 @@ INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "t
 ENGINES = ("deepspeed", "megatron")
 LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES, "ray")
 ALWAYS = ("setuptools",)
+# Only some supported Pythons need these, so the one that writes the lock would not find them.
+CONDITIONAL = {"async-timeout": 'python_full_version < "3.11.3"'}
 # Generated code refuses an older protobuf: these stay on the release of the pinned grpcio-tools.
 LIKE_GRPCIO_TOOLS = ("grpcio-health-checking", "grpcio-status")
 # Whatever torch build the environment has, these belong to the build and not to the lock.
@@ -57,6 +59,7 @@ def wanted() -> list[str]:
         *dev,
         *(tools.replace("grpcio-tools", name) for name in LIKE_GRPCIO_TOOLS),
         *ALWAYS,
+        *CONDITIONAL,
     ]
 
 
@@ -106,9 +109,15 @@ def closure(requirements: list[str]) -> dict[str, str]:
     return pinned
 
 
+def format_pin(name: str, version: str) -> str:
+    """Returns a package's line in a lock."""
+    marker = f"; {CONDITIONAL[name]}" if name in CONDITIONAL else ""
+    return f"{name}=={version}{marker}"
+
+
 def write(path: Path, header: str, requirements: list[str], below: Collection[str] = ()) -> None:
     """Writes the pins of this environment, without the lines of the lock ``below``."""
-    pins = (f"{name}=={version}" for name, version in sorted(closure(requirements).items()))
+    pins = (format_pin(name, version) for name, version in sorted(closure(requirements).items()))
     lines = [pin for pin in pins if pin not in below]
     path.write_text(header + "\n".join(lines) + "\n")
     print(f"{path.name}: {len(lines)} packages")

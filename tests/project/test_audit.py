@@ -13,6 +13,7 @@ import pytest
 import yaml
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
+from packaging.markers import Marker
 from packaging.requirements import Requirement
 
 from tests.support.messages import mentions
@@ -55,7 +56,8 @@ def purls(document: dict[str, Any]) -> set[str]:
 
 def pins() -> dict[str, str]:
     lines = (ROOT / "requirements.lock").read_text().splitlines()
-    return dict(x.split("==") for x in lines if not x.startswith("#"))
+    parts = (x.partition(";") for x in lines if not x.startswith("#"))
+    return dict(pin.split("==") for pin, _, when in parts if not when or Marker(when).evaluate())
 
 
 def test_every_pinned_package_is_listed_with_a_reason(written: Path) -> None:

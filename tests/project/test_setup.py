@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import importlib.util
 import re
 import shutil
@@ -14,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
 
 from scripts import write_lock
 from tests.support.messages import mentions
@@ -231,3 +233,16 @@ def test_scripts_test_in_the_environment_when_its_base_python_is_named(tmp_path,
         text=True,
     )
     assert done.stdout.strip() == str(tmp_path.resolve() / ".venv/bin/python")
+
+
+def test_the_lock_is_complete_for_the_python_of_debian_12():
+    """TORCH=existing follows no dependencies, and redis needs one more below Python 3.11.3."""
+    python = {"python_full_version": "3.11.2", "python_version": "3.11", "extra": ""}
+
+    def select(texts):
+        wanted = (x for x in map(Requirement, texts) if not x.marker or x.marker.evaluate(python))
+        return {canonicalize_name(x.name) for x in wanted}
+
+    locked = select(x for x in write_lock.LOCK.read_text().splitlines() if not x.startswith("#"))
+    for name in locked - {"torch", *write_lock.CONDITIONAL}:
+        assert select(importlib.metadata.requires(name) or ()) <= locked, name
