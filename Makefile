@@ -39,7 +39,7 @@ PROOFS := $(sort determinism failover fuzz scripts $(subst _,-,$(patsubst benchm
 	$(filter-out %/__init__.py,$(wildcard benchmarks/proofs/*.py)))))
 EXPERIMENTS = $(subst _,-,$(basename $(notdir $(shell grep -l __main__ benchmarks/paper/*.py))))
 BENCHMARKS = $(basename $(notdir $(shell grep -l __main__ benchmarks/speed/*.py)))
-RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers \
+RELEASE_PARTS := test-release-suite test-release-integrations test-services test-trainers test-jax \
 	test-lowest test-newest test-lowest-torch test-newest-python \
 	storm load fuzz docs test-slurm test-containers test-k8s
 PROTOS := $(wildcard protos/decoupled_diloco/v1/*.proto)
@@ -71,6 +71,7 @@ help:
 	@echo 'make test-gpu     learners and islands on the GPUs of this machine, with NCCL, and a report to share; give TORCH=existing or TORCH=cuda'
 	@echo 'make test-standin the same tests and more on a simulated GPU; needs g++'
 	@echo 'make test-trainers   from a wheel, torchtitan, DeepSpeed, Megatron-Core, TRL, Ray Train, Accelerate and a nanoGPT-style loop, each through a kill'
+	@echo 'make test-jax     from a wheel, JAX learners: sharded, beside PyTorch, and through kills'
 	@echo 'make test-lowest  tests with every dependency but torch at its lowest declared version'
 	@echo 'make test-newest  the same tests with the newest versions, as a fresh pip install gets them'
 	@echo 'make test-lowest-torch, test-newest-python   the fast tests and fleets on torch 2.6, or Python 3.14; needs micromamba'
@@ -160,8 +161,10 @@ standin: $(STAMP)
 	@touch $@
 
 # Each layer gets a new wheel of this tree, which the programs that the tests start then import.
-.PHONY: trainer-environments test-trainers
+.PHONY: trainer-environments jax-environment test-trainers test-jax
 trainer-environments: $(patsubst %,.make/trainers-%/.installed,integrations torchtitan engines ray)
+jax-environment: .make/trainers-jax/.installed
+trainer-environments jax-environment:
 	@rm -rf .make/wheel
 	@$(BIN)/python -m build --no-isolation --outdir .make/wheel > .make/wheel.log
 	@for layer in $(^D); do \
@@ -176,6 +179,11 @@ test-trainers: trainer-environments
 		$(addprefix tests/trainers/test_,deepspeed.py megatron.py engines_on_device.py) $(ARGS)
 	@$(PYTEST_ENV) .make/trainers-ray/bin/python $(PYTEST) -n 0 \
 		tests/trainers/test_ray.py tests/trainers/test_scheduler_manifests.py $(ARGS)
+
+# Four host devices stand in for accelerators.
+test-jax: jax-environment
+	@JAX_PLATFORMS=cpu JAX_NUM_CPU_DEVICES=4 $(PYTEST_ENV) .make/trainers-jax/bin/python $(PYTEST) -n 0 \
+		$(addprefix tests/trainers/test_,jax.py jax_fleets.py) $(ARGS)
 
 # The scripts run pytest with $PYTHON. A value that the user gives to make must not reach them: it
 # names the Python that .venv is made from, which has none of the packages.
@@ -391,6 +399,7 @@ lock-integrations: $(STAMP)
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-torchtitan --layer torchtitan --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-engines --layer engines --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-ray --layer ray --lock
+	@$(BIN)/python scripts/integrations_environment.py --venv .make/lock-jax --layer jax --lock
 	@$(BIN)/python scripts/integrations_environment.py --venv $(DOCS_LAYER) --layer docs --lock
 
 .PHONY: clean

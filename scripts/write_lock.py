@@ -4,7 +4,7 @@
 Listed is what pyproject.toml asks for, extras and the dev group included, and what that needs.
 The extras of integrations are large, and have a lock of their own (--integrations). torchtitan
 needs an older ``datasets`` than they do, and has another (--torchtitan). So have DeepSpeed and
-Megatron-Core (--engines), Ray (--ray) and the site (--docs).
+Megatron-Core (--engines), Ray (--ray), JAX (--jax) and the site (--docs).
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ ROOT = Path(__file__).resolve().parent.parent
 LOCK = ROOT / "requirements.lock"
 LAYERS = {
     name: ROOT / f"requirements/{name}.lock"
-    for name in ("integrations", "torchtitan", "engines", "ray", "docs")
+    for name in ("integrations", "torchtitan", "engines", "ray", "jax", "docs")
 }
 INTEGRATIONS = ("datasets", "dcp", "huggingface", "lightning", "tensorboard", "torchdata", "wandb")
 ENGINES = ("deepspeed", "megatron")
-LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES, "ray")
+LAYERED_EXTRAS = (*INTEGRATIONS, "torchtitan", *ENGINES, "ray", "jax")
 ALWAYS = ("setuptools",)
 # Only some supported Pythons need these, so the one that writes the lock would not find them.
 CONDITIONAL = {"async-timeout": 'python_full_version < "3.11.3"'}
@@ -74,6 +74,9 @@ def wanted_by_layer(layer: str) -> list[str]:
     if layer == "ray":
         schemas = project["dependency-groups"]["scheduler-tests"]
         return [*project["project"]["dependencies"], *extras["ray"], *schemas]
+    if layer == "jax":
+        libraries = project["dependency-groups"]["jax-tests"]
+        return [*project["project"]["dependencies"], *extras["jax"], *libraries]
     if layer == "engines":
         return [
             *project["project"]["dependencies"],

@@ -24,6 +24,7 @@ jobs:
           - test-release-integrations
           - test-services
           - test-trainers
+          - test-jax
           - test-lowest
           - test-newest
           - test-lowest-torch
