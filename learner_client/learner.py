@@ -251,10 +251,7 @@ class Learner(Participant):
             )
         registry = None
         if (inner_state := inner_state or hooks.inner_state) is not None:
-            module = model.module if isinstance(model, ModuleParameters) else None
-            registry = Registry(
-                module, inner_state, stateful, self._position, copies["weight_copies"]
-            )
+            registry = self._create_registry(model, inner_state, copies["weight_copies"])
         if isinstance(model, ModuleParameters):
             self._transfers = model.transfers
         without_checks = [x for x in self._guesses if not isinstance(x, UpdateGuess)]
@@ -302,6 +299,12 @@ class Learner(Participant):
         """Leaves the run and waits for the background task to end."""
         self.close(reason)
         await self._root.wait_closed()
+
+    def _create_registry(
+        self, model: Parameters, inner_state: InnerState, copies: WeightCopiesAdapter | None, /
+    ) -> Registry:
+        module = model.module if isinstance(model, ModuleParameters) else None
+        return Registry(module, inner_state, self._options.stateful, self._position, copies)
 
     @property
     def _view(self) -> View:

@@ -1,0 +1,196 @@
+"""``JaxLearner``: connects a JAX training loop to a run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Final, TypeVar
+
+import jax
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.checkpoint.registry import Registry
+from learner_client.errors import some_of
+from learner_client.integrations.jax.axes import describe_leaves
+from learner_client.integrations.jax.parameters import TreeParameters
+from learner_client.integrations.jax.shards import copy_first
+from learner_client.integrations.jax.state import TreeRegistry, TreeState
+from learner_client.integrations.jax.trees import PyTree, Tree
+from learner_client.learner import Learner
+from learner_client.session import Session
+
+T = TypeVar("T")
+
+_LOG: Final = logging.getLogger("learner_client")
+_TORCH_ONLY: Final = {
+    "optimizer": "pass its state as opt_state",
+    "inner_state": "put it into opt_state",
+    "tokens_per_step": "pass num_tokens to step",
+    "scheduler": "compute the rate from learner.progress",
+    "scheduler_steps": "compute the rate from learner.progress",
+    "embedding_names": "declare a table as axes={NAME: 'lookup out'}",
+    "frozen_weights": "leave frozen leaves out of params",
+    "merged_buffers": "put the leaves to merge into params",
+    "weight_copies": "pass the master weights as params",
+    "check_updates": "leave it out",
+}
+
+
+class JaxLearner(Learner):
+    """A ``Learner`` for pytrees, which one process may shard over any of its devices.
+
+    ::
+
+        with JaxLearner(params, opt_state) as learner:
+            params, opt_state = learner.state
+            for batch in learner.batches(loader):
+                params, opt_state, loss = train_step(params, opt_state, batch)
+                params, opt_state = learner.step(params, opt_state, num_tokens=4096, loss=loss)
+            learner.adopt_published()
+            params = learner.params
+
+    The learner never changes or donates an array. It returns new ones with the same dtypes and
+    shardings, which the loop may donate. A leaf's name is its path, such as ``mlp.up.kernel``.
+
+    Args:
+        params: a pytree of the trained arrays.
+        opt_state: a pytree of arrays and numbers, such as optax's state. It is saved, and sent to
+            recovering peers, but never merged.
+        axes: the axes of the leaves that match each shell-style pattern; the first match counts.
+            Give one word for each axis: ``in`` and ``out`` for a layer's inputs and outputs,
+            ``lookup`` and ``out`` for an embedding, and ``stack`` for layers or experts. The single
+            word ``vector`` declares a leaf without matrices. By default, a ``kernel`` of two axes
+            is ``in out``, an ``embedding`` of two is ``lookup out``, and all else is a vector.
+        tied: a second name for each embedding that is also the output layer, such as
+            ``{"embed.embedding": "head.weight"}``. The outer optimizer then treats it as dense.
+        rename: returns the name of a leaf in the PyTorch model of a mixed fleet. Exports then
+            have that model's names and shapes.
+        options: as for ``Learner``, except for those that describe a PyTorch model or optimizer.
+
+    Raises:
+        UsageError: an argument is invalid, or the JAX job has several processes.
+    """
+
+    def __init__(
+        self,
+        params: PyTree,
+        opt_state: PyTree,
+        *,
+        axes: Mapping[str, str] | None = None,
+        tied: Mapping[str, str] | None = None,
+        rename: Callable[[str], str] | None = None,
+        **options: Any,  # noqa: ANN401 - those of Learner
+    ) -> None:
+        for name, remedy in _TORCH_ONLY.items():
+            if name in options:
+                raise UsageError(Reason.CONFIG_CONFLICT, f"{name} is for PyTorch; {remedy}")
+        self._params = Tree("params", params)
+        self._inner = TreeState(opt_state)
+        forms = describe_leaves(self._params.leaves, axes, tied, rename)
+        self._parameters = TreeParameters(self._params, forms)
+        self._late_tokens = _LateNumber("num_tokens")
+        self._late_loss = _LateNumber("loss")
+        self._previous_step: jax.Array | None = None
+        super().__init__(self._parameters, inner_state=self._inner, **options)
+        if unknown := [form.name for form in forms if not form.is_known]:
+            _LOG.warning(
+                "the axes of %s are not declared, so the outer optimizer takes them for vectors, "
+                "which may cost loss; pass axes={PATTERN: 'in out out'}, with one word for each "
+                "axis, or 'vector'",
+                some_of(unknown),
+            )
+
+    @property
+    def params(self) -> PyTree:
+        """The newest parameters."""
+        return self._params.take()
+
+    @property
+    def opt_state(self) -> PyTree:
+        """The optimizer's newest state."""
+        return self._inner.tree.take()
+
+    @property
+    def state(self) -> Iterable[PyTree]:
+        """Unpacks into `params` and `opt_state`.
+
+        Take them after entering, ``wait_synced`` and ``adopt_published``, which replace arrays.
+        """
+        return _State(self)
+
+    def step(  # type: ignore[override]
+        self,
+        params: PyTree,
+        opt_state: PyTree,
+        *,
+        num_tokens: int | jax.Array,
+        loss: float | jax.Array | None = None,
+        num_samples: int | None = None,
+    ) -> Iterable[PyTree]:
+        """Ends an inner step as ``Learner.step`` does. Call it outside ``jit``.
+
+        It waits until the devices have finished the previous step, but not this one. A loss or a
+        count of tokens that is an array is therefore reported one step later.
+
+        Returns:
+            The `state` on which the loop must continue, with the fleet's updates in it.
+
+        Raises:
+            UsageError: the loop has not taken the newest `state`, the trees have changed their
+                form, or their arrays have been donated.
+            DilocoError: as ``Learner.step``.
+        """
+        self._params.accept(params)
+        self._inner.tree.accept(opt_state)
+        self._parameters.check_leaves()
+        # Otherwise the host would run ahead, and report steps that no device has taken.
+        jax.block_until_ready(self._previous_step)
+        self._previous_step = copy_first(next(iter(self._params.leaves.values())))
+        known_tokens = self._late_tokens.read(num_tokens)
+        self._loss = self._late_loss.read(self._loss if loss is None else loss)
+        super().step(
+            num_tokens=int(num_tokens if known_tokens is None else known_tokens),
+            num_samples=num_samples,
+        )
+        return self.state
+
+    def _create_registry(self, *_: object) -> Registry:
+        return TreeRegistry(self._params, self._inner, self._options.stateful, self._position)
+
+    def _call(self, name: str, work: Callable[[Session], T]) -> T:
+        self._params.check_alive()
+        return super()._call(name, work)
+
+
+class _State:
+    """Unlike a tuple, it lets the learner notice a loop that drops the result of ``step``."""
+
+    def __init__(self, learner: JaxLearner) -> None:
+        self._learner = learner
+
+    def __iter__(self) -> Iterator[PyTree]:
+        return iter((self._learner.params, self._learner.opt_state))
+
+
+class _LateNumber:
+    """A number that a loop gives once per step, and that a device may have yet to compute."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._pending: jax.Array | None = None
+
+    def read(self, value: float | jax.Array | None) -> float | None:
+        """Returns a value on the host as it is, and otherwise the array of the call before."""
+        earlier = self._pending
+        self._pending = None
+        if isinstance(value, jax.Array):
+            if value.size != 1:
+                raise UsageError(
+                    Reason.CONFIG_INVALID,
+                    f"{self._name} has shape {value.shape}; reduce it to one number",
+                )
+            self._pending = copy_first(value)
+            self._pending.copy_to_host_async()
+        elif value is not None:
+            return float(value)
+        return None if earlier is None else float(earlier.item())

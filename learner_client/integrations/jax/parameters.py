@@ -1,0 +1,127 @@
+"""The ``Parameters`` of a pytree."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from math import prod
+
+import numpy as np
+import torch
+
+from decoupled_diloco.errors import Reason, UsageError
+from decoupled_diloco.kernels import Floats
+from decoupled_diloco.layout import Fragment
+from learner_client.integrations.jax.axes import LeafForm
+from learner_client.integrations.jax.shards import start_reading, write_box
+from learner_client.integrations.jax.trees import Tree
+from learner_client.model.boxes import Box, shape_of
+from learner_client.model.captures import HostCapture
+from learner_client.model.export_names import ExportNames
+
+
+class TreeParameters:
+    """Reads and replaces the leaves of a pytree by fragment.
+
+    Args:
+        tree: the parameters.
+        forms: one for each leaf.
+
+    Attributes:
+        tensors: see ``Parameters``.
+    """
+
+    def __init__(self, tree: Tree, forms: Sequence[LeafForm]) -> None:
+        self._tree = tree
+        self._forms = {form.spec.name: form for form in forms}
+        self._types = {name: (leaf.dtype, leaf.shape) for name, leaf in tree.leaves.items()}
+        self.tensors = tuple(form.spec for form in forms)
+
+    @property
+    def export_names(self) -> ExportNames:
+        """Gives an export the leaves' shapes, unless they are renamed to suit a PyTorch model."""
+        if any(form.name != name for name, form in self._forms.items()):
+            return ExportNames()
+        return ExportNames(
+            removed=[alias for spec in self.tensors for alias in spec.aliases],
+            added={name: x.recipe for name, x in self._forms.items() if len(x.shape) > 1},
+        )
+
+    def check_leaves(self) -> None:
+        """Raises ``LAYOUT_MISMATCH`` if a training step has changed a leaf's dtype or shape."""
+        for name, leaf in self._tree.leaves.items():
+            dtype, shape = self._types[name]
+            if leaf.dtype != dtype or leaf.shape != shape:
+                raise UsageError(
+                    Reason.LAYOUT_MISMATCH,
+                    f"parameter {name!r} has changed from {dtype} {shape} to {leaf.dtype} "
+                    f"{leaf.shape}; a step must keep both, as optax.apply_updates does",
+                    tensor=name,
+                )
+
+    def read_fragment(self, fragment: Fragment, out: torch.Tensor) -> None:
+        """See ``Parameters``."""
+        self._start_reading(fragment, out)()
+
+    def capture(self, fragment: Fragment, capture: HostCapture) -> None:
+        """See ``CapturesAhead``."""
+        capture.wait = self._start_reading(fragment, capture.vector)
+
+    def write_fragment(self, fragment: Fragment, vector: torch.Tensor) -> None:
+        """See ``Parameters``."""
+        self._write(fragment, vector)
+
+    def write_keeping_steps(
+        self, fragment: Fragment, published: torch.Tensor, pushed: torch.Tensor
+    ) -> None:
+        """See ``KeepsSteps``."""
+        self._write(fragment, published, pushed)
+
+    def local_view_of(self, fragment: Fragment, vector: torch.Tensor) -> torch.Tensor:
+        """See ``Parameters``."""
+        dtypes = [getattr(torch, self._forms[x.tensor].spec.dtype) for x in fragment.pieces]
+        if all(dtype.itemsize >= 4 for dtype in dtypes):
+            return vector
+        rounded = vector.clone()
+        parts = rounded.split_with_sizes([piece.num_elements for piece in fragment.pieces])
+        for part, dtype in zip(parts, dtypes, strict=True):
+            part.copy_(part.to(dtype))
+        return rounded
+
+    def _start_reading(self, fragment: Fragment, out: torch.Tensor) -> Callable[[], None]:
+        """Returns a function that completes ``out``. Several pushes may call it at once."""
+        lock = threading.Lock()
+        pending = [
+            transfer
+            for form, box, [view] in self._split(fragment, out)
+            for transfer in start_reading(self._tree.leaves[form.name], box, form.order, view)
+        ]
+
+        def finish() -> None:
+            with lock:
+                for view, copy in pending:
+                    view[...] = np.asarray(copy)
+                pending.clear()
+
+        return finish
+
+    def _write(self, fragment: Fragment, *vectors: torch.Tensor) -> None:
+        for form, box, views in self._split(fragment, *vectors):
+            leaf = write_box(self._tree.leaves[form.name], box, form.order, *views)
+            self._tree.replace(form.name, leaf)
+
+    def _split(
+        self, fragment: Fragment, *vectors: torch.Tensor
+    ) -> Iterator[tuple[LeafForm, Box, list[Floats]]]:
+        """Yields the boxes of a fragment, each with a view of its elements in every vector."""
+        arrays = [vector.numpy() for vector in vectors]
+        for piece, offset in zip(fragment.pieces, fragment.offsets, strict=True):
+            form = self._forms[piece.tensor]
+            num_rows = prod(piece.shape[: piece.dim])  # A table is cut into columns.
+            parts = [x[offset : offset + piece.num_elements].reshape(num_rows, -1) for x in arrays]
+            start = 0
+            for box in form.cover(piece):
+                shape = shape_of(tuple(box[axis] for axis in form.order))
+                stop = start + prod(shape) // num_rows
+                yield form, box, [x[:, start:stop].reshape(shape) for x in parts]
+                start = stop

@@ -1,0 +1,170 @@
+"""Holds a script's pytree by the names of its leaves, and moves whole leaves to and from torch."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import torch
+
+from decoupled_diloco.errors import Reason, UsageError
+from learner_client.core.progress import note_progress
+
+PyTree: TypeAlias = Any
+Leaf: TypeAlias = Any
+"""An array of JAX or NumPy, or a Python number."""
+
+
+class Tree:
+    """The newest value of a pytree. Arrays are immutable, so the learner replaces leaves here.
+
+    Args:
+        label: what messages call it, which is also the learner's attribute for it.
+        value: the script's pytree.
+
+    Attributes:
+        leaves: by their dotted paths.
+
+    Raises:
+        UsageError: ``CONFIG_CONFLICT`` in a job of several processes, ``CONFIG_INVALID`` if two
+            leaves have the same name.
+    """
+
+    def __init__(self, label: str, value: PyTree) -> None:
+        if (count := jax.process_count()) > 1:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"this JAX job has {count} processes, but one process must hold the whole model; "
+                "leave out jax.distributed.initialize(), and make each host a learner of its own",
+            )
+        self._label = label
+        self._structure = jax.tree.structure(value)
+        self._is_taken = True
+        self.leaves = _name_leaves(label, value)
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the script has donated any leaf since it passed the tree."""
+        return any(isinstance(x, jax.Array) and x.is_deleted() for x in self.leaves.values())
+
+    def take(self) -> PyTree:
+        """Returns the pytree to the script."""
+        self._is_taken = True
+        return self._structure.unflatten(self.leaves.values())
+
+    def replace(self, name: str, leaf: Leaf) -> None:
+        """Sets a leaf, which the script must then take."""
+        self.leaves[name] = leaf
+        self._is_taken = False
+
+    def accept(self, value: PyTree) -> None:
+        """Takes the result of a training step.
+
+        Raises:
+            UsageError: ``CONFIG_CONFLICT`` if that step has ignored replaced leaves, or is being
+                traced. ``LAYOUT_MISMATCH`` if the tree has another structure.
+        """
+        leaves, structure = jax.tree.flatten(value)
+        if any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                "learner.step cannot be traced; call it outside jit and scan, with their results",
+            )
+        if not self._is_taken:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the loop has trained on outdated {self._label}, which would undo the fleet's "
+                "work; write `params, opt_state = learner.step(...)`, and `params, opt_state = "
+                "learner.state` after entering, wait_synced and adopt_published",
+            )
+        if structure != self._structure:
+            raise UsageError(
+                Reason.LAYOUT_MISMATCH,
+                f"{self._label} has another structure than when the learner was made; pass "
+                "params and opt_state in this order, with the same containers and leaves",
+            )
+        self.leaves = dict(zip(self.leaves, leaves, strict=True))
+        self.check_alive()
+
+    def check_alive(self) -> None:
+        """Raises ``CONFIG_CONFLICT`` if `is_deleted`."""
+        if self.is_deleted:
+            raise UsageError(
+                Reason.CONFIG_CONFLICT,
+                f"the arrays of {self._label} have been donated; pass the results of each "
+                "training step to learner.step before any other call of the learner",
+            )
+
+    def copy_to_host(self) -> dict[str, torch.Tensor]:
+        """Returns a copy of each whole leaf, under the label and its name."""
+        return {f"{self._label}.{name}": _to_torch(leaf) for name, leaf in self.leaves.items()}
+
+    def check_fit(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """Raises ``LAYOUT_MISMATCH`` unless tensors have the keys and shapes of `copy_to_host`."""
+        here = {f"{self._label}.{k}": np.shape(_unwrap(x)) for k, x in self.leaves.items()}
+        there = {key: tuple(tensor.shape) for key, tensor in saved.items()}
+        for key in here | there:
+            if here.get(key) != there.get(key):
+                raise UsageError(
+                    Reason.LAYOUT_MISMATCH,
+                    f"the saved state is of another model or optimizer: {key} is "
+                    f"{there.get(key, 'missing')} there, and {here.get(key, 'missing')} here",
+                )
+
+    def load(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """Undoes `copy_to_host`, for tensors that have passed `check_fit`."""
+        for name, leaf in self.leaves.items():
+            self.replace(name, place_like(leaf, saved[f"{self._label}.{name}"]))
+
+
+def place_like(leaf: Leaf, tensor: torch.Tensor) -> Leaf:
+    """Returns a copy of a CPU tensor, with the dtype and the sharding of a leaf."""
+    note_progress()
+    # The detour over bytes serves the dtypes that NumPy itself lacks, such as bfloat16.
+    data = tensor.detach().reshape(-1).view(torch.uint8).numpy()
+    values = data.view(jnp.dtype(str(tensor.dtype).removeprefix("torch."))).reshape(tensor.shape)
+    if isinstance(leaf, int | float):
+        return values.item()
+    values = values.astype(_unwrap(leaf).dtype)
+    if not isinstance(leaf, jax.Array):
+        return values
+    if _is_key(leaf):
+        values = jax.random.wrap_key_data(values, impl=jax.random.key_impl(leaf))
+    # Committing an array to its device would make jit compile again, or refuse it beside a mesh.
+    return jax.device_put(values, leaf.sharding if leaf.committed else None)
+
+
+def _to_torch(leaf: Leaf) -> torch.Tensor:
+    note_progress()
+    values = np.asarray(_unwrap(leaf))
+    tensor = torch.empty(values.size, dtype=getattr(torch, values.dtype.name), device="cpu")
+    tensor.view(torch.uint8).numpy().view(values.dtype)[:] = values.reshape(-1)
+    return tensor.view(values.shape)
+
+
+def _is_key(leaf: Leaf) -> bool:
+    return isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _unwrap(leaf: Leaf) -> Leaf:
+    return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+
+
+def _name_leaves(label: str, value: PyTree) -> dict[str, Leaf]:
+    """A box around a single array, such as ``nnx.Param``, adds nothing to the name."""
+    found = jax.tree.leaves_with_path(value)
+    num_children = Counter(path[:-1] for path, _ in found)
+    leaves = {}
+    for path, leaf in found:
+        is_boxed = len(path) > 1 and str(path[-1]) == ".value" and num_children[path[:-1]] == 1
+        name = jax.tree_util.keystr(path[:-1] if is_boxed else path, simple=True, separator=".")
+        if name in leaves:
+            raise UsageError(
+                Reason.CONFIG_INVALID, f"{label} has two leaves called {name!r}; rename one"
+            )
+        leaves[name] = leaf
+    return leaves
