@@ -1,4 +1,4 @@
-"""Finds the matrices in a fragment, and gives each of them to one shard."""
+"""Finds the matrices in a fragment that an outer optimizer changes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ import numpy as np
 
 from decoupled_diloco.kernels import Floats
 from decoupled_diloco.kernels.backend import num_threads
-from decoupled_diloco.layout import Layout, Piece, Range, Role
+from decoupled_diloco.layout import Layout, Piece, Role
+from decoupled_diloco.outer.bands import Band, cut_into_bands
 
 _MIN_STACKED_SIDE: Final = 16
 """A tensor of three dimensions with a shorter side is a convolution, and no stack of experts."""
@@ -23,7 +24,7 @@ _LARGE_VOCABULARY: Final = 10_000
 a class that the learner does not know, such as Megatron's."""
 _PADDING: Final = 32
 """An output layer's length may differ from the embedding's by one part in so many."""
-_MATRICES_PER_CALLER: Final = 4
+_BANDS_PER_CALLER: Final = 4
 """So few are changed at once that their copies take about as much memory as the fragment."""
 _THREAD_WORTH: Final = 1 << 20
 """The elements from which a further thread pays."""
@@ -58,40 +59,40 @@ def matrices_in(pieces: Sequence[Piece], spared: Collection[str] = ()) -> Iterat
 
 
 class MatrixWork(NamedTuple):
-    """The matrices of one round, and the `OuterOptimizer.matrix` that changes them."""
+    """The matrices of one round, and the `OuterOptimizer.matrix` that changes them.
+
+    Attributes:
+        matrices: in the order of the fragment.
+        hook: changes one band in place.
+        is_thread_safe: whether it may run for several bands at once.
+        band_side: see `OuterOptimizer.band_side`. Without it, each matrix is one band.
+    """
 
     matrices: Sequence[Matrix]
     hook: Callable[[Floats], None]
     is_thread_safe: bool = False
+    band_side: int | None = None
 
-    def apply(self, vector: Floats, start: int = 0) -> None:
-        """Changes those that lie in fp32 [n], which holds the fragment from ``start`` on."""
-        views = [
-            vector[x.start - start : x.stop - start].reshape(x.rows, x.columns)
-            for x in self.matrices
-            if start <= x.start < start + len(vector)
-        ]
-        # One matrix keeps only a few threads busy, because parts of its work are serial.
-        count = min(num_threads(), len(views) // _MATRICES_PER_CALLER, len(vector) // _THREAD_WORTH)
+    @property
+    def bands(self) -> list[Band]:
+        """The bands of all matrices."""
+        return [band for x in self.matrices for band in cut_into_bands(*x, self.band_side)]
+
+    def apply(self, vector: Floats) -> None:
+        """Changes all matrices of a whole fragment, fp32 [n]."""
+        self.change([band.view(vector) for band in self.bands])
+
+    def change(self, bands: Sequence[Floats]) -> None:
+        """Calls the hook for each fp32 [rows, columns]."""
+        num_elements = sum(band.size for band in bands)
+        # One band keeps only a few threads busy, because parts of its work are serial.
+        count = min(num_threads(), len(bands) // _BANDS_PER_CALLER, num_elements // _THREAD_WORTH)
         if self.is_thread_safe and count > 1:
             with ThreadPoolExecutor(count, thread_name_prefix="matrices") as callers:
-                list(callers.map(self.hook, sorted(views, key=np.size, reverse=True)))
+                list(callers.map(self.hook, sorted(bands, key=np.size, reverse=True)))
         else:
-            for view in views:
-                self.hook(view)
-
-    def aligned(self, ranges: Sequence[Range]) -> list[Range]:
-        """Moves each end of a range that cuts a matrix to the nearer end of that matrix.
-
-        The results still cover the fragment, but some may be empty.
-        """
-        return [Range(x.shard, self._moved(x.start), self._moved(x.stop)) for x in ranges]
-
-    def _moved(self, cut: int) -> int:
-        for x in self.matrices:
-            if x.start < cut < x.stop:
-                return x.start if cut - x.start < x.stop - cut else x.stop
-        return cut
+            for band in bands:
+                self.hook(band)
 
 
 def of_vocabulary(layout: Layout) -> set[str]:

@@ -114,6 +114,9 @@ class OuterOptimizer:
     neither the embeddings nor the output layer."""
     spares_lookup_tables: ClassVar[bool] = False
     """Whether `matrix` never sees the embeddings, except one that is also the output layer."""
+    band_side: ClassVar[int | None] = None
+    """If set, `matrix` sees a matrix in bands, whose shorter side is at most this long. Shards can
+    divide bands more evenly than matrices."""
     matrix_is_thread_safe: ClassVar[bool] = False
     """Whether a process with threads may call `matrix` for several matrices at once."""
     work_vectors: ClassVar[int] = 1

@@ -437,7 +437,8 @@ def _matrices_text(load: MatrixLoad, run: RunSettings) -> str:
     text = (
         f"Assuming --width {load.width}, flattening keeps {load.busy_cores:.1f} more cores busy. "
         f"Start {holder} with --threads {load.threads}, for which the table includes cores; "
-        f"flattening then adds {load.round_s:.1f} s to a round."
+        f"flattening then adds {load.round_s:.1f} s to a round. These figures assume AVX-512; "
+        "a processor without it or AVX2 takes up to six times as long."
     )
     if load.bits_per_s:
         rate = with_unit(load.bits_per_s, RATE)

@@ -43,13 +43,16 @@ def usual_width(params: float) -> int:
 
 def size_matrices(model: FleetModel, run: RunSettings, width: int, num_shards: int) -> MatrixLoad:
     """Provides threads for twice the average load, and for the busiest shard to keep up."""
-    if not (element_s := 1e-9 * OuterOptimizer.named(run.outer_optimizer).matrix_ns(width)):
+    optimizer = OuterOptimizer.named(run.outer_optimizer)
+    if not (element_s := 1e-9 * optimizer.matrix_ns(width)):
         return MatrixLoad()
     period_s = run.sync_interval * model.step / run.num_fragments
     fragment = model.params / run.num_fragments
-    own, largest = fragment / num_shards, min(_LONGER_SIDE * width**2, fragment)
-    # Each end of a range moves by up to half of a matrix, and by a quarter on average.
-    busiest = min(own + largest, fragment)
+    own = fragment / num_shards
+    largest = min(_LONGER_SIDE * width**2, fragment)
+    band = _LONGER_SIDE * width * min(width, optimizer.band_side or width)
+    busiest = min(own + band, fragment)  # See `Band.worker`.
+    # A cut through a matrix sends about a quarter of it to other shards.
     moved = min(largest / 4, own) * (num_shards - 1) / num_shards
     threads = math.ceil(max(2 * own, busiest) * element_s / period_s)
     return MatrixLoad(

@@ -1,8 +1,9 @@
-"""Brings each matrix of a merged gradient together on one shard, for `OuterOptimizer.matrix`.
+"""Brings each band of a merged gradient together on one shard, for `OuterOptimizer.matrix`.
 
-The shards of a round move from their ranges to ranges that cut no matrix, and back. Each computes
-both from the layout, offers the parts that others need, and reads those that it lacks. Nothing here
-is durable: any failure ends the group, and the leader collects the round again.
+Every shard computes from the layout which shard works on which band. It offers its parts of the
+others' bands, reads the missing parts of its own, changes these, and offers the results back. A
+shard offers before it reads, so none can wait for another in a circle. Nothing here is durable: any
+failure ends the group, and the leader collects the round again.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from decoupled_diloco.codecs import Stager, iter_chunks, payload_digest
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.kernels import Floats, bytes_of
 from decoupled_diloco.layout import Range
+from decoupled_diloco.outer.bands import Band
 from decoupled_diloco.outer.matrices import MatrixWork
 from decoupled_diloco.rpc.channel import CONNECT_TIMEOUT_S
 from decoupled_diloco.rpc.raw_chunks import raw_message
@@ -31,20 +33,13 @@ Responses = AsyncGenerator[pb.ReadResponse, None]
 _REACH_S: Final = 2 * CONNECT_TIMEOUT_S
 
 
-class _Spread(NamedTuple):
-    """A fragment's gradient over the shards, of which this one has ``vector``, fp32 [n]."""
+class _Share(NamedTuple):
+    """The range ``own`` of a round's gradient, whose values are ``vector``, fp32 [n]."""
 
+    global_step: int
     ranges: Sequence[Range]
     own: Range
     vector: Floats
-
-    def parts(self, others: Sequence[Range]) -> Iterator[tuple[Range, Floats]]:
-        """Yields the overlap of the own range with each of some others, and a view of it."""
-        own = self.own
-        for other in others:
-            part = Range(other.shard, max(own.start, other.start), min(own.stop, other.stop))
-            if part.num_elements > 0:
-                yield part, self.vector[part.start - own.start : part.stop - own.start]
 
 
 class MatrixExchange:
@@ -62,8 +57,10 @@ class MatrixExchange:
         workers: Workers,
         read: Callable[[str, pb.ReadRequest], Responses],
     ) -> None:
-        self._hello, self._workers, self._read = hello, workers, read
-        # By global step and first element. A shard offers an element in only one of the two moves.
+        self._hello = hello
+        self._workers = workers
+        self._read = read
+        # By global step and first element in band order. No shard both lends and returns a part.
         self._offers: dict[tuple[int, int], Floats] = {}
         self._changed = asyncio.Event()
         self._is_closed = False
@@ -89,13 +86,18 @@ class MatrixExchange:
             raise malformed("the leader did not name the other shards; upgrade it")
         clock = asyncio.get_running_loop().time
         began = clock()
-        index = [x.shard for x in ranges].index(self._hello.shard)
-        aligned = work.aligned(ranges)
-        usual = _Spread(ranges, ranges[index], vector)
-        whole = _Spread(aligned, aligned[index], np.empty(aligned[index].num_elements, np.float32))
-        await self._move(global_step, usual, whole)
-        await self._workers.tensors.submit(partial(work.apply, whole.vector, whole.own.start))
-        await self._move(global_step, whole, usual)
+        own = next(x for x in ranges if x.shard == self._hello.shard)
+        share = _Share(global_step, ranges, own, vector)
+        whole, to_gather, to_lend = _sort_bands(work.bands, share)
+        for band in to_lend:
+            await self._lend(share, band)
+        gathered = {band: await self._gather(share, band) for band in to_gather}
+        views = [band.view(vector, own.start) for band in whole]
+        await self._workers.tensors.submit(partial(work.change, [*gathered.values(), *views]))
+        for band, values in gathered.items():
+            await self._scatter(share, band, values)
+        for band in to_lend:
+            await self._take_back(share, band)
         return clock() - began
 
     async def reach_peers(self) -> str:
@@ -116,19 +118,45 @@ class MatrixExchange:
         others = (x for x in range(len(hello.addresses)) if x != hello.shard)
         return next(filter(None, await asyncio.gather(*map(reach, others))), "")
 
-    async def _move(self, global_step: int, source: _Spread, target: _Spread) -> None:
-        for part, values in source.parts(target.ranges):
-            self._offers[global_step, part.start] = values
-        self._changed.set()
-        for part, into in target.parts(source.ranges):
-            if part.shard == self._hello.shard:
-                values = self._offers.pop((global_step, part.start))
+    async def _lend(self, share: _Share, band: Band) -> None:
+        """Offers this shard's part of a band to the shard that works on it."""
+        part = band.part_in(share.own)
+        values = np.empty(part.num_elements, np.float32)
+        await self._workers.reads.submit(partial(band.read, share.own, share.vector, values))
+        self._offer(share.global_step, part, values)
+
+    async def _gather(self, share: _Share, band: Band) -> Floats:
+        """Returns a band, fp32 [rows, columns], from all shards that hold parts of it."""
+        values = np.empty((band.rows, band.columns), np.float32)
+        for part, into in _parts(band, share.ranges, values):
+            if part.shard == share.own.shard:
+                await self._workers.reads.submit(partial(band.read, share.own, share.vector, into))
             else:
-                values = await self._fetch(global_step, part)
-            await self._workers.reads.submit(partial(np.copyto, into, values))
+                fetched = await self._fetch(share.global_step, part)
+                await self._workers.reads.submit(partial(np.copyto, into, fetched))
+        return values
+
+    async def _scatter(self, share: _Share, band: Band, values: Floats) -> None:
+        """Undoes `_gather`, with the band's new values."""
+        for part, new in _parts(band, share.ranges, values):
+            if part.shard == share.own.shard:
+                await self._workers.reads.submit(partial(band.write, share.own, share.vector, new))
+            else:
+                self._offer(share.global_step, part, new)
+
+    async def _take_back(self, share: _Share, band: Band) -> None:
+        """Reads the new values of a part that was lent."""
+        part = band.part_in(share.own)._replace(shard=band.worker(share.ranges))
+        values = await self._fetch(share.global_step, part)
+        await self._workers.reads.submit(partial(band.write, share.own, share.vector, values))
+
+    def _offer(self, global_step: int, part: Range, values: Floats) -> None:
+        self._offers[global_step, part.start] = values
+        self._changed.set()
 
     async def _fetch(self, global_step: int, part: Range) -> Floats:
-        hello, num_bytes = self._hello, 4 * part.num_elements
+        hello = self._hello
+        num_bytes = 4 * part.num_elements
         wanted = pb.GradientPart(group_id=hello.group_id, global_step=global_step, start=part.start)
         wanted.is_probe = not num_bytes
         request = pb.ReadRequest(run_id=hello.run_id, shard=part.shard, gradient=wanted)
@@ -168,3 +196,28 @@ class MatrixExchange:
         for data in iter_chunks(payload):
             yield raw_message(pb.ReadResponse, offset, data)
             offset += len(data)
+
+
+def _sort_bands(bands: Sequence[Band], share: _Share) -> tuple[list[Band], list[Band], list[Band]]:
+    """Returns the bands that a shard changes in place, gathers first, and lends a part of."""
+    whole = []
+    to_gather = []
+    to_lend = []
+    for band in bands:
+        num_held = band.part_in(share.own).num_elements
+        is_worker = band.worker(share.ranges) == share.own.shard
+        if is_worker and num_held == band.num_elements:
+            whole.append(band)
+        elif is_worker:
+            to_gather.append(band)
+        elif num_held:
+            to_lend.append(band)
+    return whole, to_gather, to_lend
+
+
+def _parts(band: Band, ranges: Sequence[Range], values: Floats) -> Iterator[tuple[Range, Floats]]:
+    """Yields each shard's part of a band, with its view of the contiguous ``values``."""
+    for part in map(band.part_in, ranges):
+        if part.num_elements:
+            offset = part.start - band.ordered_start
+            yield part, values.reshape(-1)[offset : offset + part.num_elements]

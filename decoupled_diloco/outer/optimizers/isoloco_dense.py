@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide
+from decoupled_diloco.outer.optimizers.isoloco_wide import MAX_SIDE, IsolocoWide
 
 
 class IsolocoDense(IsolocoWide):
@@ -16,3 +16,5 @@ class IsolocoDense(IsolocoWide):
 
     defaults: ClassVar = {}
     spares_lookup_tables = True
+    # `IsolocoWide` flattens the same bands, but must exchange whole matrices with older shards.
+    band_side = MAX_SIDE

@@ -9,6 +9,7 @@ from torch import nn
 
 from decoupled_diloco.kernels import backend, linalg, reference, use_threads
 from decoupled_diloco.layout import Piece, Range, Role, TensorSpec, layout_in
+from decoupled_diloco.outer import OuterOptimizer
 from decoupled_diloco.outer.matrices import (
     Matrix,
     MatrixWork,
@@ -16,6 +17,7 @@ from decoupled_diloco.outer.matrices import (
     matrices_in,
     of_vocabulary,
 )
+from decoupled_diloco.outer.optimizers import isoloco_wide
 from decoupled_diloco.outer.optimizers.isoloco_wide import IsolocoWide, flatten
 from decoupled_diloco.settings import RunSettings
 from learner_client import ModuleParameters
@@ -146,7 +148,31 @@ def test_the_matrices_of_a_tensor(shape, expected):
 def test_the_shard_with_the_middle_of_a_matrix_gets_all_of_it():
     work = MatrixWork([Matrix(5, 5, 5), Matrix(30, 2, 2)], flatten)
     ranges = [Range(i, 10 * i, 10 * i + 10) for i in range(4)]
-    assert work.aligned(ranges) == [(0, 0, 5), (1, 5, 30), (2, 30, 30), (3, 30, 40)]
+    assert [band.worker(ranges) for band in work.bands] == [1, 3]
+
+
+@pytest.mark.parametrize("shape", [(23, 70), (70, 23), (23, 23), (5, 70)])
+def test_bands_flattened_apart_have_the_bits_of_their_matrix(shape, monkeypatch):
+    monkeypatch.setattr(isoloco_wide, "MAX_SIDE", 8)
+    matrix = np.random.default_rng(0).standard_normal(shape, np.float32)
+    vector = matrix.flatten()
+
+    def flatten_a_copy(band):
+        flatten(copy := band.copy())
+        band[:] = copy
+
+    MatrixWork([Matrix(0, *shape)], flatten_a_copy, band_side=8).apply(vector)
+    flatten(matrix)
+    assert vector.tobytes() == matrix.tobytes()
+
+
+@pytest.mark.parametrize("shape", [(28_672, 8192), (8192, 28_672)])
+def test_four_shards_share_the_bands_of_one_large_matrix(shape):
+    side = OuterOptimizer.named("isoloco-dense").band_side
+    work = MatrixWork([Matrix(0, *shape)], flatten, band_side=side)
+    quarter = shape[0] * shape[1] // 4
+    ranges = [Range(i, i * quarter, (i + 1) * quarter) for i in range(4)]
+    assert [band.worker(ranges) for band in work.bands] == [0, 1, 2, 3]
 
 
 def test_a_large_vocabulary_is_found_without_any_known_embedding():

@@ -23,6 +23,9 @@ def reverse(matrix):
     matrix[:] = matrix[::-1, ::-1].copy()
 
 
+WHOLE = MatrixWork(MATRICES, reverse)
+
+
 def shards_in(group_ids, on_message=lambda x: x):
     async def read(address, request):
         async for message in shards[address].serve(request.gradient):
@@ -37,12 +40,11 @@ def shards_in(group_ids, on_message=lambda x: x):
     return list(shards.values())
 
 
-async def round_on(shards, global_step=1):
+async def round_on(shards, global_step=1, work=WHOLE):
     count, vector = len(shards), np.arange(SIZE, dtype=np.float32) + global_step
     ranges = [
         Range((i + 1) % count, SIZE * i // count, SIZE * (i + 1) // count) for i in range(count)
     ]
-    work = MatrixWork(MATRICES, reverse)
     try:
         async with asyncio.TaskGroup() as tasks:
             for shard, start, stop in ranges:
@@ -60,6 +62,20 @@ async def test_rounds_in_flight_change_each_matrix_once_and_leave_nothing(count)
     for x in MATRICES:
         expected[x.start : x.stop] = reversed(range(x.start, x.stop))
     assert await asyncio.gather(round_on(shards, 1), round_on(shards, 2)) == [expected] * 2
+    assert not any(x._offers for x in shards)
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 7, 11, 60])
+@pytest.mark.parametrize(("shape", "axis"), [((5, 11), 0), ((11, 5), 1), ((7, 7), 0)])
+async def test_each_band_is_changed_once_wherever_the_ranges_cut_it(count, shape, axis):
+    matrix = Matrix(2, *shape)
+    expected = np.arange(SIZE)
+    whole = expected[matrix.start : matrix.stop].reshape(shape)
+    for band in np.array_split(whole, -(-min(shape) // 3), axis):
+        reverse(band)
+    shards = shards_in("a" * count)
+    work = MatrixWork([matrix], reverse, band_side=3)
+    assert await round_on(shards, work=work) == expected.tolist()
     assert not any(x._offers for x in shards)
 
 
