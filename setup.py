@@ -41,6 +41,7 @@ setup(
             extra_compile_args=[
                 "-O3",
                 "-ffp-contract=off",
+                "-fno-math-errno",
                 "-fno-trapping-math",
                 "-fno-wrapv",
                 "-g1",

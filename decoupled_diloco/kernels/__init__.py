@@ -7,6 +7,7 @@ the same bits on every processor and with any number of threads.
 from decoupled_diloco.kernels.backend import (
     IMPLEMENTATION,
     NUMPY_REMEDY,
+    carry_over,
     copy,
     this_platform,
     use_threads,
@@ -27,6 +28,7 @@ __all__ = [
     "Units",
     "Vector",
     "bytes_of",
+    "carry_over",
     "copy",
     "this_platform",
     "use_threads",

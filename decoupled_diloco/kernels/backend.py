@@ -14,19 +14,35 @@ from decoupled_diloco.v1.trace_pb2 import Platform
 from decoupled_diloco.values.versions import SLAB, slab_digest
 
 try:
-    from decoupled_diloco.kernels._native import combine, copy, matmul, outer_step
+    from decoupled_diloco.kernels._native import (
+        carry_over,
+        combine,
+        copy,
+        eliminate,
+        matmul,
+        outer_step,
+    )
 
     IMPLEMENTATION = "C"
 except ImportError:
-    from decoupled_diloco.kernels.reference import combine, copy, matmul, outer_step
+    from decoupled_diloco.kernels.reference import (
+        carry_over,
+        combine,
+        copy,
+        eliminate,
+        matmul,
+        outer_step,
+    )
 
     IMPLEMENTATION = "NumPy"
 
 __all__ = [
     "IMPLEMENTATION",
     "NUMPY_REMEDY",
+    "carry_over",
     "combine",
     "copy",
+    "eliminate",
     "matmul",
     "num_threads",
     "outer_step",

@@ -526,6 +526,35 @@ CLONED void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes) {
     finish_streams();
 }
 
+CLONED void carry_over(float *restrict values, const float *restrict pushed,
+                       const float *restrict published, int64_t length) {
+    enum { LINE = 16 }; /* the elements in a line of the cache */
+    int64_t at = 0;
+    for (; at + LINE <= length; at += LINE) {
+        prefetch(values + at);
+        prefetch(pushed + at);
+        prefetch(published + at);
+        for (int i = 0; i < LINE; i++)
+            values[at + i] = (values[at + i] - pushed[at + i]) + published[at + i];
+    }
+    for (; at < length; at++) values[at] = (values[at] - pushed[at]) + published[at];
+}
+
+CLONED bool eliminate(double *rows, int64_t size) {
+    int64_t width = 2 * size;
+    for (int64_t i = 0; i < size; i++) {
+        double *pivot = rows + i * width;
+        if (!(pivot[i] > 0)) return false;
+        double root = __builtin_sqrt(pivot[i]);
+        for (int64_t k = 0; k < width; k++) pivot[k] /= root;
+        for (int64_t j = i + 1; j < size; j++) {
+            double factor = pivot[j];
+            for (int64_t k = 0; k < width; k++) rows[j * width + k] -= factor * pivot[k];
+        }
+    }
+    return true;
+}
+
 CLONED void combine(const Sum *sum, int64_t start, int64_t stop, const Vector *target,
                     float *residual, double *squares, uint8_t *digests) {
     _Alignas(64) float tile[TILE] = {0}, decoded[TILE];

@@ -85,6 +85,13 @@ typedef struct {
 /* Copies bytes past the caches. */
 void copy(const uint8_t *source, uint8_t *target, int64_t num_bytes);
 
+/* Turns `values` into (values - pushed) + published. */
+void carry_over(float *values, const float *pushed, const float *published, int64_t length);
+
+/* Turns [size, 2 * size] rows, a symmetric matrix beside the identity, into the transpose of its
+ * Cholesky factor beside that factor's inverse. Returns false unless it is positive definite. */
+bool eliminate(double *rows, int64_t size);
+
 /* A view of fp32 values. Its strides count elements. */
 typedef struct {
     float *values;

@@ -73,12 +73,10 @@ def inverse_factor(matrix: Floats) -> Floats:
 
 def _by_elimination(matrix: Floats) -> Floats:
     size = len(matrix)
-    rows = np.hstack([matrix, np.eye(size)])
-    for i, row in enumerate(rows):
-        if not row[i] > 0:
-            raise ArithmeticError("the matrix is not positive definite")
-        row[:] /= math.sqrt(row[i])
-        rows[i + 1 :] -= row[i + 1 : size, None] * row
+    rows = np.eye(size, 2 * size, size)
+    rows[:, :size] = matrix
+    if not backend.eliminate(rows, size):
+        raise ArithmeticError("the matrix is not positive definite")
     return rows[:, size:].astype(np.float32)
 
 

@@ -141,6 +141,43 @@ static PyObject *py_copy(PyObject *module, PyObject *arguments) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
+static PyObject *py_carry_over(PyObject *module, PyObject *arguments) {
+    PyObject *py_values, *py_pushed, *py_published;
+    if (!PyArg_ParseTuple(arguments, "OOO", &py_values, &py_pushed, &py_published)) return NULL;
+    Borrowed borrowed = {0};
+    float *values, *pushed, *published;
+    int64_t length = 0;
+    bool ok = reserve(&borrowed, 3) &&
+              borrow_any(&borrowed, py_values, PyBUF_WRITABLE, 4, &values, &length) &&
+              borrow(&borrowed, py_pushed, PyBUF_SIMPLE, 4, &pushed, length) &&
+              borrow(&borrowed, py_published, PyBUF_SIMPLE, 4, &published, length);
+    if (ok) {
+        Py_BEGIN_ALLOW_THREADS
+        carry_over(values, pushed, published, length);
+        Py_END_ALLOW_THREADS
+    }
+    release(&borrowed);
+    return ok ? Py_NewRef(Py_None) : NULL;
+}
+
+static PyObject *py_eliminate(PyObject *module, PyObject *arguments) {
+    PyObject *py_rows;
+    int size;
+    if (!PyArg_ParseTuple(arguments, "Oi", &py_rows, &size)) return NULL;
+    Borrowed borrowed = {0};
+    double *rows;
+    bool is_definite = false;
+    bool ok = (size > 0 || invalid("a matrix is empty")) && reserve(&borrowed, 1) &&
+              borrow(&borrowed, py_rows, PyBUF_WRITABLE, 8, &rows, 2 * (int64_t)size * size);
+    if (ok) {
+        Py_BEGIN_ALLOW_THREADS
+        is_definite = eliminate(rows, size);
+        Py_END_ALLOW_THREADS
+    }
+    release(&borrowed);
+    return ok ? PyBool_FromLong(is_definite) : NULL;
+}
+
 /* Borrows an fp32 array of two dimensions, with any strides. */
 static bool borrow_matrix(Borrowed *borrowed, PyObject *object, int flags, Matrix *matrix) {
     Py_buffer *view = &borrowed->views[borrowed->count];
@@ -265,6 +302,8 @@ static PyObject *py_outer_step(PyObject *module, PyObject *arguments) {
 
 static PyMethodDef methods[] = {
     {"copy", py_copy, METH_VARARGS, "See `reference.copy`."},
+    {"carry_over", py_carry_over, METH_VARARGS, "See `reference.carry_over`."},
+    {"eliminate", py_eliminate, METH_VARARGS, "See `reference.eliminate`."},
     {"matmul", py_matmul, METH_VARARGS, "See `reference.matmul`."},
     {"combine", py_combine, METH_VARARGS, "See `reference.combine`."},
     {"outer_step", py_outer_step, METH_VARARGS, "See `reference.outer_step`."},

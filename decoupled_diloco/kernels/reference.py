@@ -33,6 +33,30 @@ def copy(source: Floats | memoryview, target: Floats | memoryview) -> None:
     np.frombuffer(target, dtype=np.uint8)[:] = np.frombuffer(source, dtype=np.uint8)
 
 
+def carry_over(
+    values: Floats | memoryview, pushed: Floats | memoryview, published: Floats | memoryview
+) -> None:
+    """Turns ``values`` into ``(values - pushed) + published``. All are separate fp32 [n]."""
+    result = np.frombuffer(values, dtype=np.float32)
+    with np.errstate(all="ignore"):
+        result -= np.frombuffer(pushed, dtype=np.float32)
+        result += np.frombuffer(published, dtype=np.float32)
+
+
+def eliminate(rows: NDArray[np.float64], size: int) -> bool:
+    """Factorizes a symmetric matrix in place, and returns whether it is positive definite.
+
+    ``rows``, fp64 [size, 2 * size], holds the matrix beside the identity. The right half becomes
+    the inverse of the Cholesky factor.
+    """
+    for i, row in enumerate(rows):
+        if not row[i] > 0:
+            return False
+        row[:] /= np.sqrt(row[i])
+        rows[i + 1 :] -= row[i + 1 : size, None] * row
+    return True
+
+
 def matmul(left: Floats, right: Floats, product: Floats, rounds: bool = False, /) -> None:
     """Writes the product of finite fp32 [m, k] and [k, n], which it does not overlap.
 

@@ -314,7 +314,9 @@ class Merger:
         if self._is_early(global_step, optimizer):
             spared = spared | of_vocabulary(self._layout)
         matrices = list(matrices_in(optimizer.pieces, spared))
-        return MatrixWork(matrices, optimizer.matrix, optimizer.matrix_is_thread_safe, optimizer.band_side)
+        return MatrixWork(
+            matrices, optimizer.matrix, optimizer.matrix_is_thread_safe, optimizer.band_side
+        )
 
     def take_sum_collectively(
         self, global_step: int, damping: float

@@ -411,6 +411,39 @@ def test_the_outer_step_refuses_invalid_arguments(c):
     assert_each_is_refused(c.outer_step, valid, wrong)
 
 
+@pytest.mark.parametrize("flavor", FLAVORS)
+def test_carrying_over_equals_the_reference(c, flavor):
+    rng = np.random.default_rng(0)
+    for length in LENGTHS:
+        ours, pushed, published = (awkward(rng, length, flavor) for _ in range(3))
+        theirs = ours.copy()
+        c.carry_over(ours, pushed, published)
+        reference.carry_over(theirs, pushed, published)
+        assert canonical(ours) == canonical(theirs)
+
+
+def test_carrying_over_refuses_invalid_arguments(c):
+    valid = {name: floats() for name in ("values", "pushed", "published")}
+    each = [floats(N - 1), floats(N + 1), floats(2 * N)[::2]]
+    wrong = dict.fromkeys(valid, each) | {"values": [*each, bytes(4 * N)]}
+    assert_each_is_refused(c.carry_over, valid, wrong)
+
+
+@pytest.mark.parametrize("size", [1, 2, 7, 33, 64])
+@pytest.mark.parametrize("shift", [0.25, -1e3, np.nan])
+def test_elimination_gives_the_bits_of_the_reference(c, size, shift):
+    factor = np.random.default_rng(size).standard_normal((size, size))
+    ours = np.hstack([factor @ factor.T + shift * np.eye(size), np.eye(size)])
+    theirs = ours.copy()
+    assert c.eliminate(ours, size) == reference.eliminate(theirs, size) == (shift > 0)
+    assert ours.tobytes() == theirs.tobytes()
+
+
+def test_elimination_refuses_invalid_arguments(c):
+    wrong = {"rows": [np.eye(3), np.eye(6, 3).T, bytes(144)], "size": [-3, 0, 2, 2**31 - 1]}
+    assert_each_is_refused(c.eliminate, {"rows": np.eye(3, 6), "size": 3}, wrong)
+
+
 def test_copy_refuses_invalid_arguments(c):
     """It copies bytes, so any alignment is valid."""
     either = [floats(N - 1), floats(N + 1), bytearray(4 * N + 1), floats(2 * N)[::2], [0.0] * N]
