@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from decoupled_diloco import kernels
+from learner_client.model.buffer_pool import host_vector
 from learner_client.model.devices import copy_each, cut_like, shortcut
 
 _ANY_BYTES: Final = ctypes.c_uint8 * (1 << 48)
@@ -54,6 +55,33 @@ def carried_over(now: torch.Tensor, pushed: torch.Tensor, published: torch.Tenso
     return now.sub_(pushed).add_(published)
 
 
+def carry_over(
+    tensors: Sequence[torch.Tensor],
+    pushed: Sequence[torch.Tensor],
+    published: Sequence[torch.Tensor],
+) -> None:
+    """Gives tensors of any dtype their `carried_over` values, in place where that is exact.
+
+    ``pushed`` and ``published`` have their shapes, in fp32 on the host.
+    """
+    # Parameters that are tied through their memory would get the update twice.
+    starts = [x.data_ptr() for x in tensors if _is_plain_fp32(x) and x.numel()]
+    are_separate = len(set(starts)) == len(starts)
+    results = []
+    for operands in zip(tensors, pushed, published, strict=True):
+        tensor, before, new = operands
+        if not (are_separate and _is_plain_fp32(tensor)):
+            now = host_vector(tensor.numel()).view(tensor.shape)
+            now.copy_(tensor)
+            results.append((tensor, carried_over(now, before, new)))
+        elif all(map(_is_streamed, operands)):
+            kernels.carry_over(*map(_memory_of, operands))
+            torch.autograd.graph.increment_version(tensor)
+        else:
+            carried_over(tensor, before, new)
+    copy_all(results)
+
+
 def _suit_one_call(tensors: Sequence[torch.Tensor]) -> bool:
     """Whether tensors are plain, and so alike that `copy_all` would sort them in vain."""
     kinds = set(map(_KIND, tensors))
@@ -83,12 +111,15 @@ def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
         copy_each(targets, sources)
 
 
+def _is_plain_fp32(tensor: torch.Tensor) -> bool:
+    is_plain = type(tensor) in (torch.Tensor, nn.Parameter)
+    return is_plain and tensor.is_cpu and tensor.dtype is torch.float32
+
+
 def _is_streamed(tensor: torch.Tensor) -> bool:
-    """Whether `kernels.copy` can copy a tensor, and is faster at it than torch."""
+    """Whether the kernels can work on a tensor, and are faster at it than torch."""
     return (
-        type(tensor) in (torch.Tensor, nn.Parameter)
-        and tensor.is_cpu
-        and tensor.dtype is torch.float32
+        _is_plain_fp32(tensor)
         and tensor.numel() >= _MIN_STREAMED
         and tensor.is_contiguous()
         and tensor.data_ptr() % 4 == 0

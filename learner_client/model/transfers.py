@@ -13,8 +13,8 @@ from torch import Tensor
 
 from decoupled_diloco.layout.in_flight import MAX_STAGED
 from learner_client.model.buffer_pool import host_vector
-from learner_client.model.copying import carried_over, copy_all, pack, unpack
-from learner_client.model.devices import has_streams
+from learner_client.model.copying import carry_over, copy_all, pack, unpack
+from learner_client.model.devices import cut_like, has_streams
 from learner_client.model.side_stream import HostCopy, SideStream
 
 
@@ -155,7 +155,8 @@ class Transfers:
             return
         divided = self._divide(tensors, staged.vector)
         self._pinning = next(iter(divided)) if len(divided) == 1 else None
-        side, pushed = self._pinning, staged.pushed
+        side = self._pinning
+        pushed = staged.pushed
         if side is not None and staged.slabs:
             before = () if pushed is None else pushed.slabs or side.pin([pushed.vector])
             side.to_device(staged.slabs, tensors, before)
@@ -213,8 +214,8 @@ def _carry_runs_over(
         before = [run.part for run in pushed[side]]
         if side is None:
             for run, part in zip(runs, before, strict=True):
-                pack(run.tensors, now := host_vector(len(part)))
-                unpack(carried_over(now, part, run.part), run.tensors)
+                tensors = run.tensors
+                carry_over(tensors, cut_like(part, tensors), cut_like(run.part, tensors))
         else:
             slabs = side.pin([run.part for run in runs])
             side.to_device(slabs, _tensors_in(runs), side.pin(before))

@@ -192,8 +192,8 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         parameters = self._parameters
         if pushed is None:
             parameters.write_fragment(fragment, published)
-        elif _keeps_steps_on_devices(parameters):
-            parameters.keep_steps_on_devices(fragment, published, pushed.vector)
+        elif _keeps_steps_in_place(parameters):
+            parameters.keep_steps_in_place(fragment, published, pushed.vector)
         else:
             write_keeping_steps(parameters, fragment, published, pushed.vector)
 
@@ -201,7 +201,7 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         self, fragment: Fragment, published: torch.Tensor, pushed: HostCapture
     ) -> None:
         """See `Carrier`."""
-        if _keeps_steps_on_devices(self._parameters):
+        if _keeps_steps_in_place(self._parameters):
             self._parameters.transfers.stage_pushed(fragment.index, published, pushed.vector)
 
     def capture(self, fragment: Fragment, capture: HostCapture) -> None:
@@ -266,15 +266,11 @@ class ProcessCarrier(Carrier[torch.Tensor, HostCapture, Floats]):
         return published
 
 
-def _keeps_steps_on_devices(parameters: Parameters) -> TypeGuard[ModuleParameters]:
+def _keeps_steps_in_place(parameters: Parameters) -> TypeGuard[ModuleParameters]:
     """That shortcut bypasses two public methods, so a script must have replaced neither."""
-    return (
-        isinstance(parameters, ModuleParameters)
-        and parameters.transfers.has_devices
-        and all(
-            getattr(getattr(parameters, name), "__func__", None) is getattr(ModuleParameters, name)
-            for name in ("read_fragment", "write_fragment")
-        )
+    return isinstance(parameters, ModuleParameters) and all(
+        getattr(getattr(parameters, name), "__func__", None) is getattr(ModuleParameters, name)
+        for name in ("read_fragment", "write_fragment")
     )
 
 
