@@ -6,6 +6,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ import numpy as np
 import torch
 
 from benchmarks.harness.output import publish
+from benchmarks.harness.process import spawned
 from benchmarks.harness.synchronizer import Synchronizer
 from benchmarks.speed import island
 from benchmarks.speed.measuring import bars, figures_table
@@ -44,13 +46,15 @@ class Loop:
 
     model: StandIn
     learner: Learner
+    peer: Connection
     step_s: float
 
     def turn(self, steps: int, seen: Seen) -> None:
         """Measures so many steps, after a few in which the link settles."""
         for _ in range(WARM_UP_STEPS):
             self._step()
-        updates, began = self.learner.status.num_updates, time.perf_counter()
+        updates = self.learner.status.num_updates
+        began = time.perf_counter()
         calls_s = [self._step() for _ in range(steps)]
         seen.per_cent.append(100 * sum(calls_s) / (time.perf_counter() - began))
         seen.calls_s += calls_s
@@ -64,17 +68,32 @@ class Loop:
         self.model.train_a_step()
         began = time.perf_counter()
         self.learner.step(num_tokens=1)
-        return time.perf_counter() - began
+        call_s = time.perf_counter() - began
+        self.peer.send("step")
+        return call_s
+
+
+def keep_pace(pipe: Connection, address: str, millions: float) -> None:
+    """Runs the second learner, which steps when told to and leaves the cores free in between."""
+    tune_allocator()
+    model = StandIn(millions, MATRICES)
+    with Learner(model, address=address, learner_id="peer") as learner:
+        pipe.send("joined")
+        while pipe.recv():
+            model.train_a_step()
+            learner.step(num_tokens=1)
 
 
 def measure(server: Synchronizer, millions: float, steps: int, step_s: float) -> dict[str, Seen]:
     """The two links in turns; then kills the synchronizer."""
     seen = {name: Seen() for name in (FAST, SLOW, DOWN)}
     model = StandIn(millions, MATRICES)
-    with Proxies() as proxies:
+    with Proxies() as proxies, spawned(keep_pace, server.address, millions) as peer:
+        peer.recv()
         link = proxies.link("learner", target=server.address)
         with Learner(model, address=link.address, learner_id="learner") as learner:
-            loop = Loop(model, learner, step_s)
+            loop = Loop(model, learner, peer, step_s)
+            loop.turn(steps, Seen())  # In its first sync, a learner makes more copies.
             for _ in range(TURNS):
                 link.heal()
                 loop.turn(steps, seen[FAST])
@@ -96,7 +115,7 @@ def main(millions: float, steps: int, step_s: float, recipe: str) -> None:
     """Measures and publishes."""
     tune_allocator()
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        server = Synchronizer(stack, Path(folder), 1, f"--recipe={recipe}")
+        server = Synchronizer(stack, Path(folder), 2, f"--recipe={recipe}")
         seen = measure(server, millions, steps, step_s)
     rows = [
         [
@@ -110,7 +129,8 @@ def main(millions: float, steps: int, step_s: float, recipe: str) -> None:
     ranks = island.measure(island.OURS, 2, millions, Path(), step_s, recipe=recipe)
     in_island = max(x["per_cent"] for x in ranks)
     parts = [
-        f"{millions:g}M parameters, recipe `{recipe}`, {TURNS} x {steps} steps of {step_s:g} s.",
+        f"One of two learners, {millions:g}M parameters, recipe `{recipe}`, "
+        f"{TURNS} x {steps} steps of {step_s:g} s.",
         markdown_table(["", "median call, ms", "p99, ms", "updates per step"], rows),
         figures_table({f"% of the loop: {name}": x for name, x in shares.items()}),
         f"An FSDP2 island of two ranks spends {in_island:.2f} % of its loop in `step`.",

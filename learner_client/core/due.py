@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from functools import lru_cache
 
 
@@ -31,6 +31,8 @@ class DueFragments:
         self._scheduled_at = -1
         self._is_lockstep = False
         self._pulled: int | None = None  # the fragment of a pull that took the last step
+        self._num_pulls = 0  # since the last step
+        self._num_steady_steps = 0  # in a row, each of which served exactly one round
 
     @property
     def global_step(self) -> int:
@@ -67,20 +69,31 @@ class DueFragments:
     def pulled(self, fragment: int) -> None:
         """Records a pull, which uses up the steps that were reported before it."""
         self._pulled = fragment
+        self._num_pulls += 1
 
-    def take_needed(self) -> tuple[int, ...]:
-        """Returns the fragments that the step now ending can be pulled for.
+    def take_needed(self, spares: Container[int] = ()) -> tuple[int, ...]:
+        """Returns the fragments to copy for the step now ending.
 
-        These are all that are due, unless the quorum needs every learner. Then no round passes this
-        learner by, so a step that follows a pull serves exactly the round after that pull's.
+        A step that follows a pull usually serves the round after that pull's. If the quorum needs
+        every learner, that is certain. Otherwise that round may pass the learner by while its
+        report travels, so every due fragment needs a copy.
+
+        Args:
+            spares: fragments whose earlier copy could be pushed without losing work. A learner
+                that has served one round per step for a whole sync does not renew those.
         """
         due = self.now()
-        pulled = self._pulled
+        following = None if self._pulled is None else (self._pulled + 1) % self._num_fragments
+        self._num_steady_steps = self._num_steady_steps + 1 if self._num_pulls == 1 else 0
         self._pulled = None
-        if not self._is_lockstep or pulled is None:
+        self._num_pulls = 0
+        if following is None or following not in due:
             return due
-        following = (pulled + 1) % self._num_fragments
-        return (following,) if following in due else due
+        if self._is_lockstep:
+            return (following,)
+        if self.span == 1 and self._num_steady_steps > self._num_fragments:
+            return tuple(p for p in due if p == following or p not in spares)
+        return due
 
     def now(self) -> tuple[int, ...]:
         """Returns the fragments to copy, most urgent first. A stale schedule gives their count."""

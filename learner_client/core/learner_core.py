@@ -225,10 +225,13 @@ class LearnerCore:
         self._adopt(fragment, version)
         self.observe(version)
 
-    def to_copy(self) -> tuple[int, ...]:
-        """Returns the fragments that are due next and were trained since their counters started."""
-        is_trained = self.counters.is_trained
-        return tuple(p for p in self.due.take_needed() if p in self._versions and is_trained(p))
+    def to_copy(self, *, keeps_steps: bool = False) -> tuple[int, ...]:
+        """Returns the fragments that are due next and were trained since their counters started.
+
+        With ``keeps_steps``, an update keeps the steps since a copy, so an older one can serve.
+        """
+        needed = self.due.take_needed(spares=self._stamps if keeps_steps else ())
+        return tuple(p for p in needed if p in self._versions and self.counters.is_trained(p))
 
     def stamp(self, fragment: int) -> Stamp:
         """Returns the stamp for a copy made now."""

@@ -439,7 +439,8 @@ class Exchange:
     def to_copy(self) -> list[Capture]:
         """Returns the copies to make now, with buffers, and drops those that are no longer due."""
         with self._lock:
-            due = () if self.core.local_step == self._withheld_step else self.core.to_copy()
+            is_withheld = self.core.local_step == self._withheld_step
+            due = () if is_withheld else self.core.to_copy(keeps_steps=self._keeps_steps)
             for fragment in self._captures.keys() - set(self.core.due.now()):
                 self._drop_capture(fragment)
             return [self._blank(fragment) for fragment in due]
@@ -515,13 +516,16 @@ class Exchange:
 
     # -- under the lock --------------------------------------------------------------------
 
+    @property
+    def _keeps_steps(self) -> bool:
+        return self.grant is not None and self.grant.settings.keeps_delayed_steps
+
     def _blank(self, fragment: int) -> Capture:
         assert self.layout is not None, "not joined yet"
         stamp = self.core.stamp(fragment)
         size = self.layout.fragments[fragment].num_elements
         if self.is_divided:
-            keeps_steps = self.grant is not None and self.grant.settings.keeps_delayed_steps
-            return Capture(stamp=stamp, may_be_kept=keeps_steps)
+            return Capture(stamp=stamp, may_be_kept=self._keeps_steps)
         buffer = self._buffers.take(size)
         return HostCapture(stamp=stamp, buffer=buffer, vector=buffer.narrow(0, 0, size))
 

@@ -100,6 +100,35 @@ def test_in_lockstep_a_step_after_a_pull_copies_only_the_next_fragment(is_lockst
     assert due.take_needed() == (1, 2, 3), "no pull took the step before this one"
 
 
+def copies_per_step(pulls_per_step, *, keeps_steps=True):
+    """Returns the number of copies of each step, none of which may leave a due fragment without."""
+    due = DueFragments(6, 2)
+    held = set()
+    counts = []
+    global_step = 0
+    for num_pulls in pulls_per_step:
+        for _ in range(num_pulls):
+            global_step += 1
+            due.pulled(global_step % 6)
+        due.observe(global_step)
+        needed = due.take_needed(held if keeps_steps else ())
+        assert needed[0] == (global_step + 1) % 6, "the next round gets the newest step"
+        assert held | set(needed) >= set(due.now())
+        held = set(due.now())
+        counts.append(len(needed))
+    return counts
+
+
+def test_a_learner_that_keeps_pace_makes_each_spare_copy_once():
+    assert copies_per_step([1] * 9) == [3] * 6 + [2] * 3
+    assert copies_per_step([1] * 9, keeps_steps=False) == [3] * 9
+
+
+@pytest.mark.parametrize("num_pulls", [0, 2])
+def test_an_uneven_learner_renews_every_copy(num_pulls):
+    assert copies_per_step([1] * 7 + [num_pulls, 1, 1] * 4)[7:] == [3] * 12
+
+
 def test_a_slower_learner_copies_as_far_ahead_when_an_update_overtakes_its_schedule():
     due = DueFragments(8, 2)
     due.scheduled(3, [4, 5, 6, 7, 0])
