@@ -10,11 +10,9 @@ from typing import Final
 SLAB_ELEMENTS: Final = 1 << 21
 """Elements of a full allocation of pinned memory, 8 MiB in fp32."""
 
-MAX_OUTWARD: Final = 3
-"""Copies on the device that are on their way to the host. The default overlap makes this many."""
-
-MAX_INWARD: Final = 2
-"""Updates on the device that are yet to be written."""
+MAX_ON_DEVICE: Final = 3
+"""Fragments in flight on the device. An update with kept steps takes three, and so do the copies of
+one step at the default overlap."""
 
 MAX_STAGED: Final = 4
 """Updates that are pinned ahead of their step. A join receives all, and must not pin them all."""
@@ -26,7 +24,8 @@ def most_on_device(replicas: float = 1, *, keeps_steps: bool = False) -> float:
     Each of an island's ``replicas`` takes every update. They divide each copy among them, unless
     they keep their delayed steps, for which each needs its own.
     """
-    return (replicas if keeps_steps else 1) * MAX_OUTWARD + replicas * MAX_INWARD
+    last_copy = replicas if keeps_steps else 1
+    return replicas * (MAX_ON_DEVICE - 1) + last_copy
 
 
 def most_pinned(

@@ -6,10 +6,14 @@ The side streams transfer only that vector, so they cannot race an optimizer ste
 On the host, the vector lies in pinned *slabs*. PyTorch rounds each pinned allocation up to a power
 of two and never frees it, so a whole fragment could pin twice its size. Slabs are a power of two
 themselves and serve fragments of any size.
+
+A step boundary writes its updates before it makes its copies. Both directions therefore share their
+memory: the copies take over the flat vectors and the slabs of the updates.
 """
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import weakref
 from collections import deque
@@ -19,7 +23,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decoupled_diloco.layout.in_flight import MAX_INWARD, MAX_OUTWARD, MAX_STAGED, SLAB_ELEMENTS
+from decoupled_diloco.layout.in_flight import MAX_ON_DEVICE, MAX_STAGED, SLAB_ELEMENTS
 from learner_client.model.copying import carried_over, pack, unpack
 from learner_client.model.devices import pinned_vector, using
 from learner_client.model.events import StreamEvent
@@ -56,13 +60,14 @@ class SideStream:
         self.device = device
         self._outward = torch.Stream(device)
         self._inward = torch.Stream(device)
-        self._outward_loans: deque[_Loan] = deque()
-        self._inward_loans: deque[_Loan] = deque()
+        self._loans: deque[_Loan] = deque()
+        self._uploaded: list[Tensor] = []
+        """The slabs of this boundary's last update, which its copies may overwrite."""
         self._uploads: deque[StreamEvent] = deque()
         self._boundary: StreamEvent | None = None
         self._num_copies = 0
-        self._max_uploads = MAX_STAGED
-        weakref.finalize(self, _release, self._outward_loans, self._inward_loans).atexit = False
+        self._max_uploads = 1  # Before the first step, the host has no work to run ahead of.
+        weakref.finalize(self, _release, self._loans).atexit = False
 
     def begin_boundary(self) -> None:
         """Waits until the device has finished the previous step boundary and its transfers."""
@@ -75,29 +80,33 @@ class SideStream:
         """Marks the point for which the next boundary waits."""
         StreamEvent(self._training).precede(self._outward)
         self._boundary = StreamEvent(self._outward)
+        self._uploaded = []
         # A slower learner gets about as many updates in one step as it makes copies.
         self._max_uploads = max(self._num_copies, MAX_STAGED)
 
     def release(self) -> None:
-        """Frees the flat vectors, without waiting."""
-        _release(self._outward_loans, self._inward_loans)
+        """Frees the memory of the last transfers, without waiting."""
+        self._uploaded = []
+        _release(self._loans)
 
     def to_host(self, tensors: Sequence[Tensor], size: int) -> HostCopy:
         """Starts copying tensors of ``size`` elements to the host, as they are now."""
         self._num_copies += 1
-        flat = self._packed(tensors, size)
-        slabs = self._slabs(size)
+        (flat,) = self._allocate(1, size)
         training = self._training
+        StreamEvent(self._inward).precede(training)
+        pack(tensors, flat)
+        slabs = self._slabs(size, self._uploaded)
         StreamEvent(training).precede(self._outward)
         with using(self._outward):
             _copy_parts(slabs, [flat])
         arrival = StreamEvent(self._outward)
-        self._outward_loans.append(_Loan(flat, training, arrival))
+        self._loans.append(_Loan(flat, self._inward, arrival))
         return HostCopy(slabs, arrival)
 
     def pin(self, parts: Sequence[Tensor]) -> list[Tensor]:
         """Copies the consecutive parts of a vector into slabs. Any thread may call it."""
-        slabs = self._slabs(sum(map(len, parts)))
+        slabs = self._slabs(sum(map(len, parts)), [])
         _copy_parts(slabs, parts)
         return slabs
 
@@ -107,42 +116,56 @@ class SideStream:
         """Overwrites tensors with the result of `pin`, in the order of the current stream.
 
         With ``pushed``, another such result, they keep what has changed since they held that.
-        Slabs stay pinned until they are uploaded, so in a long series the host waits for room.
+        Slabs stay pinned until they are uploaded, so in a long series the host waits for room. The
+        caller must not use them again.
         """
         while len(self._uploads) >= self._max_uploads:
             self._uploads.popleft().wait()
-        vectors = [slabs, pushed] if pushed else [slabs]
-        _end_loans(self._inward_loans, keep=MAX_INWARD - len(vectors))
-        size = sum(map(len, slabs))
+        _end_loans(self._loans, keep=1)  # One update is written while the next arrives.
+        flats = self._allocate(3 if pushed else 1, sum(map(len, slabs)))
         with using(self._inward):
-            flats = [torch.empty(size, dtype=torch.float32, device=self.device) for _ in vectors]
-            for flat, parts in zip(flats, vectors, strict=True):
-                _copy_parts([flat], parts)
+            _copy_parts(flats[:2], [*slabs, *pushed])
         upload = StreamEvent(self._inward)
         self._uploads.append(upload)
+        self._uploaded = [*slabs, *pushed]
         training = self._training
         upload.precede(training)
         values = flats[0]
         if pushed:
-            values = carried_over(self._packed(tensors, size), flats[1], flats[0])
+            published, before, now = flats
+            pack(tensors, now)
+            values = carried_over(now, before, published)
         unpack(values, tensors)
         end = StreamEvent(training)
-        self._inward_loans.extend(_Loan(flat, self._inward, end) for flat in flats)
+        self._loans.extend(_Loan(flat, self._inward, end) for flat in flats)
 
-    def _packed(self, tensors: Sequence[Tensor], size: int) -> Tensor:
-        """Copies tensors into a flat vector, which takes the room of one on its way to the host."""
-        _end_loans(self._outward_loans, keep=MAX_OUTWARD - 1)
-        flat = torch.empty(size, dtype=torch.float32, device=self.device)
-        pack(tensors, flat)
-        return flat
+    def _allocate(self, count: int, size: int) -> list[Tensor]:
+        """Returns flat vectors for use on the inward stream, in the room of the oldest loans.
+
+        PyTorch reuses device memory only on the stream that allocated it, so that is always one.
+        """
+        _end_loans(self._loans, keep=MAX_ON_DEVICE - count)
+        with using(self._inward):
+            return [
+                torch.empty(size, dtype=torch.float32, device=self.device) for _ in range(count)
+            ]
 
     @property
     def _training(self) -> torch.Stream:
         return torch.accelerator.current_stream(self.device)
 
-    def _slabs(self, size: int) -> list[Tensor]:
-        sizes = (min(SLAB_ELEMENTS, size - at) for at in range(0, size, SLAB_ELEMENTS))
-        return [pinned_vector(x, torch.float32, self.device) for x in sizes]
+    def _slabs(self, size: int, reusable: list[Tensor]) -> list[Tensor]:
+        """Returns slabs for a vector. It takes those that are long enough out of ``reusable``."""
+        reusable.sort(key=len)
+        slabs = []
+        for start in range(0, size, SLAB_ELEMENTS):
+            length = min(SLAB_ELEMENTS, size - start)
+            fitting = bisect.bisect_left(reusable, length, key=len)
+            if fitting < len(reusable):
+                slabs.append(reusable.pop(fitting)[:length])
+            else:
+                slabs.append(pinned_vector(length, torch.float32, self.device))
+        return slabs
 
 
 def _end_loans(loans: deque[_Loan], *, keep: int) -> None:
@@ -151,10 +174,9 @@ def _end_loans(loans: deque[_Loan], *, keep: int) -> None:
         loan.end.precede(loan.owner)
 
 
-def _release(*directions: deque[_Loan]) -> None:
+def _release(loans: deque[_Loan]) -> None:
     with contextlib.suppress(RuntimeError):  # A failed device must not hide the loop's own error.
-        for loans in directions:
-            _end_loans(loans, keep=0)
+        _end_loans(loans, keep=0)
 
 
 def _copy_parts(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
@@ -40,11 +41,15 @@ class _Run(NamedTuple):
 
 
 class _Arrival:
-    """Completes a vector when it is first read, so a copy that is never pulled costs no time."""
+    """Completes a vector from its pinned slabs, once it is read or the slabs are wanted."""
 
     def __init__(self, copies: list[tuple[HostCopy, list[Tensor]]]) -> None:
         self._copies = copies
         self._lock = threading.Lock()
+
+    def is_ready(self) -> bool:
+        """Whether a call would not wait for a device."""
+        return all(copy.arrival.has_passed() for copy, _ in self._copies)
 
     def __call__(self) -> None:
         with self._lock:
@@ -66,6 +71,7 @@ class Transfers:
         self._sides: dict[torch.device, SideStream] = {}
         self._lock = threading.Lock()
         self._staged: dict[int, Staged] = {}
+        self._arrivals: weakref.WeakSet[_Arrival] = weakref.WeakSet()
         self._pinning: SideStream | None = None
         """The stream that took all of the last update, and will probably take the next."""
         self.follow(parameters)
@@ -113,12 +119,24 @@ class Transfers:
             else:
                 parts = [run.part for run in runs]
                 copies.append((side.to_host(_tensors_in(runs), sum(map(len, parts))), parts))
-        return _Arrival(copies) if copies else None
+        if not copies:
+            return None
+        arrival = _Arrival(copies)
+        with self._lock:
+            self._arrivals.add(arrival)
+        return arrival
 
     def pin(self, vector: Tensor) -> Staged:
         """Does the host's work for `write` ahead of time."""
         side = self._pinning
-        return Staged(vector) if side is None else Staged(vector, side.pin([vector]))
+        if side is None:
+            return Staged(vector)
+        # Pinned memory is never freed, so copies that no round has pulled give theirs up first.
+        with self._lock:
+            arrivals = list(self._arrivals)
+        for complete in filter(_Arrival.is_ready, arrivals):
+            complete()
+        return Staged(vector, side.pin([vector]))
 
     def stage(self, fragment: int, vector: Tensor) -> None:
         """Pins an update for `take_staged`, if there is room. For one thread."""

@@ -13,7 +13,7 @@ from torch import nn
 from benchmarks.harness import standin
 from benchmarks.harness.standin.observations import HAZARD_LOG
 from decoupled_diloco.layout import layout_in
-from decoupled_diloco.layout.in_flight import MAX_STAGED, most_on_device, most_pinned
+from decoupled_diloco.layout.in_flight import MAX_ON_DEVICE, MAX_STAGED, most_on_device, most_pinned
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from learner_client import Learner, ModuleParameters
 from learner_client.model import side_stream
@@ -27,6 +27,7 @@ pytestmark = pytest.mark.integration
 
 ORDERING_CALLS = (
     "StreamEvent(training).precede(self._outward)",
+    "StreamEvent(self._inward).precede(training)",
     "upload.precede(training)",
     "loan.end.precede(loan.owner)",
     "self.arrival.sleep()",
@@ -42,11 +43,14 @@ def is_sound_without(call: str) -> bool:
     standin.events.clear()
     weights = torch.zeros(20, device="cuda")
     side = mutant.SideStream(weights.device)
-    values, copies = torch.randn(4, 20), []
+    side.end_boundary()
+    values = torch.randn(4, 20)
+    copies = []
     standin.busy(0.05)
     for row in values:
         side.to_device(side.pin([row]), [weights])
-        copies.append(side.to_host([weights], 20))
+        copies += [side.to_host([weights], 20) for _ in range(MAX_ON_DEVICE + 1)]
+    values = values.repeat_interleave(MAX_ON_DEVICE + 1, dim=0)
     assert not [x for x in standin.events if x.kind == "wait"]
     found = torch.zeros_like(values)
     for copy, row in zip(copies, found, strict=True):

@@ -293,13 +293,13 @@ def test_a_machine_pays_once_for_the_updates_and_checkpoints_of_its_replicas(dil
         rank = rank_of(diloco, f"--ranks {4 * gpus} --gpus-per-node {gpus} --ranks-per-replica 1")
         assert rank["machine_bits_per_s"] == pytest.approx(32 * 70e9 / 48 * 3 / 4)
         assert gpus * rank["checkpoint_bytes"] == pytest.approx(12 * 70e9)
-        assert rank["device_bytes"] == pytest.approx(2 * fragment + 3 * fragment / (4 * gpus))
+        assert rank["device_bytes"] == pytest.approx(2 * fragment + fragment / (4 * gpus))
     assert "whole replicas of 3" in diloco(f"{ISLAND} --ranks 8 --ranks-per-replica 3", code=64)
 
 
 def test_the_plan_counts_the_fragments_in_flight_of_the_slowest_possible_learner(diloco) -> None:
     rank, fragment = rank_of(diloco, "--ranks 8"), 4 * 70e9 / 24 / 8
-    assert rank["device_bytes"] == pytest.approx(5 * fragment)
+    assert rank["device_bytes"] == pytest.approx(3 * fragment)
     assert rank["pinned_bytes"] == pytest.approx(39 * fragment)
 
 

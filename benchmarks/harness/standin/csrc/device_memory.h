@@ -89,10 +89,12 @@ struct DeviceAllocator : c10::Allocator {
     reserve(size);
     int stream = current_stream(device);
     auto& users = users_of_freed[stream];
-    std::erase_if(users, [&](Tick x) { return streams[stream].is_after(x) || host.is_after(x); });
+    std::erase_if(users, [&](Tick x) { return host.is_after(x); });
+    std::vector<Tick> earlier = users;  // Another stream may be the first to use the block.
+    std::erase_if(users, [&](Tick x) { return streams[stream].is_after(x); });
     void* data = aligned_alloc(ALIGNMENT, (size + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT);
     memset(data, POISON, size);
-    return {data, new Block{{data, free}, size, stream, users}, free_block, device};
+    return {data, new Block{{data, free}, size, stream, earlier}, free_block, device};
   }
 
   void copy_data(void* to, const void* from, size_t size) const override { memcpy(to, from, size); }
