@@ -68,6 +68,7 @@ def carry_over(
     starts = [x.data_ptr() for x in tensors if _is_plain_fp32(x) and x.numel()]
     are_separate = len(set(starts)) == len(starts)
     results = []
+    streamed = []
     for operands in zip(tensors, pushed, published, strict=True):
         tensor, before, new = operands
         if not (are_separate and _is_plain_fp32(tensor)):
@@ -75,10 +76,12 @@ def carry_over(
             now.copy_(tensor)
             results.append((tensor, carried_over(now, before, new)))
         elif all(map(_is_streamed, operands)):
-            kernels.carry_over(*map(_memory_of, operands))
+            streamed.append([_memory_of(x) for x in operands])
             torch.autograd.graph.increment_version(tensor)
         else:
             carried_over(tensor, before, new)
+    for memory in streamed:  # back to back, as in `copy_all`
+        kernels.carry_over(*memory)
     copy_all(results)
 
 
