@@ -275,6 +275,11 @@ class Reason(StrEnum):
 
     Remedy: Use one seed on all learners, and give other data another name.
     """
+    SOURCE_REPEATS = "SOURCE_REPEATS"
+    """A learner passes over a leased data set hundreds of times in each sync.
+
+    Remedy: Use more data, or a lower batch size or weight.
+    """
     SOURCES_UNNAMED = "SOURCES_UNNAMED"
     """The run has several data sets that only their lengths tell apart.
 
@@ -508,6 +513,7 @@ CATALOGUE: Final[dict[Reason, Entry]] = {
     Reason.DATA_NOT_RESUMED: _DROPPED,
     Reason.SHARDS_UNEVEN: _DROPPED,
     Reason.SEED_DIFFERS: _DROPPED,
+    Reason.SOURCE_REPEATS: _DROPPED,
     Reason.SOURCES_UNNAMED: _DROPPED,
     Reason.LEASES_UNUSED: _DROPPED,
     Reason.RATES_DIFFER: _DROPPED,

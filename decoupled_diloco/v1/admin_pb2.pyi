@@ -814,7 +814,9 @@ class SourceStatus(_message.Message):
     length: _builtins.int
     """Samples per epoch; 0 for endless data."""
     num_merged: _builtins.int
-    """Samples that are merged into the model or skipped, over all epochs."""
+    """Samples that are merged into the model or skipped, over all epochs. With fixed shards, those
+    that the shards' positions have passed.
+    """
     share: _builtins.float
     """Their share of those of all sources, from 0 to 1."""
     epochs: _builtins.float

@@ -526,7 +526,9 @@ Global___DataSource: _TypeAlias = DataSource  # noqa: Y015
 
 @_typing.final
 class SourceLeases(_message.Message):
-    """Some leases of one source. Each source numbers its own leases."""
+    """Some leases of one source. Each source numbers its own leases. Those of a named source have the
+    epoch 0, and count on through all epochs: p is position p % length of epoch p / length.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -563,7 +565,9 @@ class LeaseWish(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     NUM_SAMPLES_FIELD_NUMBER: _builtins.int
     num_samples: _builtins.int
-    """The length of the lease. It is shorter at the end of an epoch or of a returned range."""
+    """The length of the lease. It is shorter at the end of a returned range, and at the end of an epoch
+    of the unnamed source.
+    """
     @_builtins.property
     def source(self) -> Global___DataSource:
         """The source as the script declares it."""
@@ -581,42 +585,6 @@ class LeaseWish(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LeaseWish: _TypeAlias = LeaseWish  # noqa: Y015
-
-@_typing.final
-class LeasePlaces(_message.Message):
-    """A learner's positions in the named sources, as three lists of equal length."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    SOURCES_FIELD_NUMBER: _builtins.int
-    LEASE_IDS_FIELD_NUMBER: _builtins.int
-    POSITIONS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the sources."""
-
-    @_builtins.property
-    def lease_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The lease in use of each."""
-
-    @_builtins.property
-    def positions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The first untrained position in that lease."""
-
-    def __init__(
-        self,
-        *,
-        sources: _abc.Iterable[_builtins.str] | None = ...,
-        lease_ids: _abc.Iterable[_builtins.int] | None = ...,
-        positions: _abc.Iterable[_builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ids", b"lease_ids", "positions", b"positions", "sources", b"sources"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___LeasePlaces: _TypeAlias = LeasePlaces  # noqa: Y015
 
 @_typing.final
 class JoinResponse(_message.Message):
@@ -910,13 +878,14 @@ class InnerStep(_message.Message):
     """Data lease in use after the step; 0 without one. All leases before it are used up."""
     data_position: _builtins.int
     """First position of that lease that is not trained yet."""
+    data_places: _builtins.bytes
+    """The same for every named source in which it has had a lease, as one Zstandard frame that states
+    its size. The frame holds the names with spaces between them, a line feed, the lease id of each,
+    and the position of each. The numbers are little-endian uint64.
+    """
     @_builtins.property
     def clock(self) -> _types_pb2.Clock:
         """The learner's clock; own_step is the local step."""
-
-    @_builtins.property
-    def data_places(self) -> Global___LeasePlaces:
-        """The same for the named sources."""
 
     @_builtins.property
     def trace(self) -> _trace_pb2.Trace:
@@ -941,12 +910,12 @@ class InnerStep(_message.Message):
         overhead_seconds: _builtins.float = ...,
         data_lease_id: _builtins.int = ...,
         data_position: _builtins.int = ...,
-        data_places: Global___LeasePlaces | None = ...,
+        data_places: _builtins.bytes = ...,
         trace: _trace_pb2.Trace | None = ...,
         signals: Global___TrainingSignals | None = ...,
         loaders: Global___LoaderRecord | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_places", b"data_places", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "loaders", b"loaders", "loss", b"loss", "signals", b"signals", "trace", b"trace"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["_loss", b"_loss", "clock", b"clock", "data_lease_id", b"data_lease_id", "data_places", b"data_places", "data_position", b"data_position", "loaders", b"loaders", "loss", b"loss", "num_steps", b"num_steps", "num_tokens", b"num_tokens", "overhead_seconds", b"overhead_seconds", "signals", b"signals", "step_seconds", b"step_seconds", "trace", b"trace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
@@ -2550,6 +2519,7 @@ class LeaseDataRequest(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     DATA_LENGTH_FIELD_NUMBER: _builtins.int
     WISHES_FIELD_NUMBER: _builtins.int
+    RETURNED_FIELD_NUMBER: _builtins.int
     learner_id: _builtins.str
     """Id of the learner."""
     request_id: _builtins.str
@@ -2570,6 +2540,12 @@ class LeaseDataRequest(_message.Message):
     def wishes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeaseWish]:
         """One lease for each of some sources. Without any, it asks for a lease of the unnamed source."""
 
+    @_builtins.property
+    def returned(self) -> _containers.RepeatedCompositeFieldContainer[Global___SourceLeases]:
+        """Untrained ends of leases that the learner gives back, in a run with named sources. Such a request
+        has no wishes, and gets no lease.
+        """
+
     def __init__(
         self,
         *,
@@ -2579,10 +2555,11 @@ class LeaseDataRequest(_message.Message):
         clock: _types_pb2.Clock | None = ...,
         data_length: _builtins.int = ...,
         wishes: _abc.Iterable[Global___LeaseWish] | None = ...,
+        returned: _abc.Iterable[Global___SourceLeases] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "incarnation", b"incarnation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id", "wishes", b"wishes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "data_length", b"data_length", "incarnation", b"incarnation", "learner_id", b"learner_id", "request_id", b"request_id", "returned", b"returned", "wishes", b"wishes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,9 @@ from decoupled_diloco.errors import Reason, UsageError
 UNNAMED: Final = ""
 """The name of a run's first unnamed source, which is the only one that releases to 0.6.0 know."""
 
+BY_LENGTH: Final = "unnamed-"
+"""Followed by a length, it names other data for which a script has given no name."""
+
 MAX_SOURCES: Final = 1024
 """Limit on the named sources of a run. Every round record lists them."""
 
@@ -20,6 +23,9 @@ MAX_LEASE_SAMPLES: Final = 1 << 26
 
 SOURCE_NAME: Final = re.compile(r"[A-Za-z0-9_./:+-]{1,64}")
 SOURCE_SEED: Final = re.compile(r"(-?[0-9]{1,200})?")
+_LABEL: Final = re.compile(
+    rf"source ({SOURCE_NAME.pattern}) of ([0-9]{{1,19}}) with seed (-?[0-9]+)"
+)
 
 LeasePlaces = Mapping[str, tuple[int, ...]]
 """By the name of a source, the id of the lease in use and the first untrained position in it."""
@@ -38,6 +44,17 @@ class DataSource:
     name: str
     length: int
     seed: str = ""
+
+    @property
+    def label(self) -> str:
+        """The text under which the position of a fixed data shard counts a named source."""
+        return f"source {self.name} of {self.length} with seed {self.seed}"
+
+    @classmethod
+    def from_label(cls, text: str) -> DataSource | None:
+        """Reads a `label`. Returns None for any other text."""
+        match = _LABEL.fullmatch(text)
+        return None if match is None else cls(match[1], int(match[2]), match[3])
 
 
 def describe_source(name: str) -> str:

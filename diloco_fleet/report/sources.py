@@ -12,11 +12,12 @@ from diloco_fleet.run_files import is_synchronizer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceFigures:
-    """The account of one leased source.
+    """The account of one source.
 
     Attributes:
         name: empty for the unnamed source.
-        merged: samples that are merged, skipped by a restore or set aside.
+        merged: samples that are merged, skipped by a restore or set aside; with fixed shards,
+            all that were trained.
         share: their share of those of all sources.
         epochs: their number in epochs; None for endless data.
         returned: samples that were given back.

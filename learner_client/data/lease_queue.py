@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -26,7 +27,7 @@ _ENOUGH: Final = 2
 _MOST_AHEAD: Final = 256
 """Limit on the leases in reserve, which the sources share. Every round record lists them."""
 _LEASES_PER_SYNC: Final = 32
-"""A lease is long enough that one sync uses up at most so many, or one of each source."""
+"""A lease is long enough that one sync uses up about so many, in all sources together."""
 _SHARE_MARGIN: Final = 4
 """Faults make a learner overrate its share of an epoch. The small sources of a mixture end many
 epochs, so it reserves only this part of its share, and the others do not repeat data meanwhile."""
@@ -55,6 +56,7 @@ class LeaseQueue:
         own_seed: the script's, or empty.
         share: this source's share of the last batch that could include it.
         per_batch, per_step: the samples that a batch and an inner step are expected to take.
+        wanted_at: the inner step of the last batch in which it had a share.
         num_ahead: leased samples that are not handed out yet.
         num_handed: samples handed out since the process started.
     """
@@ -66,6 +68,7 @@ class LeaseQueue:
         self.run_seed = self.own_seed = ""
         self.share = self.per_batch = self.per_step = 0.0
         self.num_ahead = self.num_handed = 0
+        self.wanted_at = 0
         # Leases of two epochs may alternate.
         self._order = functools.lru_cache(2)(functools.partial(make_order, name))
         self._held: deque[_Held] = deque()
@@ -104,7 +107,9 @@ class LeaseQueue:
                 break
         self.num_handed += num_samples
         self.num_ahead -= num_samples
-        return positions
+        if self.name == UNNAMED:
+            return positions
+        return [divmod(at, self.length) for _, at in positions]  # Its leases run through epochs.
 
     def shuffle(
         self, positions: Iterable[tuple[int, int]], offset: int
@@ -200,12 +205,16 @@ class LeaseQueue:
         reserve = _RESERVE_PER_SAMPLE * sum(x.stop - x.start for x in self._used)
         if ignores_epochs or not self.length or not reserve:
             return reserve
+        return min(reserve, self._find_part_of_epoch())
+
+    def _find_part_of_epoch(self) -> int:
+        """Returns the most that it may hold of what remains to be leased of the epoch."""
         leases = self.claims
         first = min(x.epoch * self.length + x.start for x in leases)
         last = max(x.epoch * self.length + x.stop for x in leases)
         num_own, num_remaining = sum(x.stop - x.start for x in leases), -last % self.length
         margin = 1 if self.name == UNNAMED else _SHARE_MARGIN
-        return min(reserve, num_remaining * num_own // (margin * (last - first)))
+        return num_remaining * num_own // (margin * (last - first))
 
     def choose_length(
         self, settings: RunSettings, num_sources: int, *, ignores_epochs: bool
@@ -214,7 +223,8 @@ class LeaseQueue:
 
         A lease lasts for a step, a fixed part of a sync, and two round trips. The leader's records
         then stay small, and leases arrive faster than they are used. The shorter of the last round
-        trips counts, so that one stall of the leader changes nothing.
+        trips counts, so that one stall of the leader changes nothing. Among many sources, a lease
+        lasts for several syncs, as far as the rest of its epoch allows.
         """
         num_steps = max(settings.sync_interval * min(num_sources / _LEASES_PER_SYNC, 1), 1)
         # The setting only serves the reserve. Without this bound, a slow learner would hold the end
@@ -222,6 +232,11 @@ class LeaseQueue:
         most = self._find_reserve(ignores_epochs) / _FEWEST_IN_RESERVE
         for_reserve = min(settings.data_lease_length * self.share, most)
         length = max(self.per_step * num_steps, _ENOUGH * min(self._round_trips), for_reserve, 1)
+        if num_sources > _LEASES_PER_SYNC and self._used and self.length:
+            # The factor keeps the leases of all sources from ending in the same round.
+            factor = 0.5 + zlib.crc32(self.name.encode()) / 2**32
+            lasting = self.per_step * num_steps * num_sources / _LEASES_PER_SYNC
+            length = max(length, min(factor * lasting, self._find_part_of_epoch() / _ENOUGH))
         return min(math.ceil(length), MAX_LEASE_SAMPLES)
 
     def on_requested(self) -> None:
@@ -237,7 +252,7 @@ class LeaseQueue:
         newest = max((x.lease.lease_id for x in self._held if not x.is_lost), default=0)
         if not newest < lease.lease_id or not lease.start < lease.stop:
             raise DilocoError(Reason.MALFORMED, f"received an invalid data lease: {lease}")
-        if self.length and lease.stop > self.length:
+        if self.name == UNNAMED and 0 < self.length < lease.stop:
             raise DilocoError(
                 Reason.MALFORMED, f"leased {lease} of data with {self.length} samples"
             )
@@ -249,6 +264,29 @@ class LeaseQueue:
     def claims(self) -> list[Lease]:
         """The leases that may still have unmerged samples, in order."""
         return [*self._used, *(x.lease for x in self._held if not x.is_lost)]
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether `drop_reserve` would return anything."""
+        return self.num_ahead > 1
+
+    def drop_reserve(self) -> list[Lease]:
+        """Removes and returns what is not handed out, and asks for no more until the next batch.
+
+        One sample stays. Its open lease tells the leader at a join which older claims are settled.
+        """
+        unused = [x for x in self._held if not x.is_lost and x.handed_to < x.lease.stop]
+        ends = []
+        for held in unused:
+            stop = held.handed_to + (held is unused[0])
+            if stop < held.lease.stop:
+                ends.append(replace(held.lease, start=stop))
+                held.lease = replace(held.lease, stop=stop)
+        self._held = deque(x for x in self._held if x.lease.start < x.lease.stop)
+        self.num_ahead -= sum(x.stop - x.start for x in ends)
+        self.share = 0.0
+        self._reserve = None
+        return ends
 
     def lose_all(self) -> int:
         """Marks all leases as reassigned, and returns their number."""

@@ -43,6 +43,9 @@ Index = tuple[int, int]
 
 _USUAL_LEASES: Final = 512
 
+_IDLE_SYNCS: Final = 4
+"""A source's reserve is given back once the batches of so many syncs have come from others."""
+
 _POLL_S: Final = 0.05
 
 
@@ -122,6 +125,7 @@ class LeasedData:
         self._is_leased = False
         self._asked = 0
         self._per_step = 0
+        self._drawn_at = 0
         self._sources = LeasedSources(warn)
         self._untrained: list[LeaseQueue] = []
         """The queue of each sample that is handed out and not trained, oldest first."""
@@ -210,7 +214,7 @@ class LeasedData:
 
         Raises:
             UsageError, DilocoError: as ``indices``. Also CONFIG_CONFLICT if a named source has
-                another length in the run, or one sync would pass over a source hundreds of times.
+                another length in the run.
         """
         self._check()
         with self._lock:
@@ -284,7 +288,9 @@ class LeasedData:
     ) -> tuple[list[LeaseQueue], dict[LeaseQueue, int]]:
         """Returns the queue of each sample of a batch, and the first index of each queue."""
         if mixture is None:
-            queue = self._sources.find_by_length(length, shuffle_seed)
+            queue = self._sources.find_by_length(
+                length, shuffle_seed, self._find_shortest(num_samples)
+            )
             self._expect(num_samples, {queue: 1.0})
             return [queue] * num_samples, {queue: 0}
         queues = self._sources.find_named(mixture.sources)
@@ -297,18 +303,25 @@ class LeasedData:
         self._check_size(num_samples, shares)
         self._asked = max(self._asked, num_samples)
         per_step = max(self._per_step, num_samples)
+        self._drawn_at = self.num_steps
         for queue, share in shares.items():
+            if share:
+                queue.wanted_at = self.num_steps
             queue.share = share
             queue.per_batch = share * self._asked
             queue.per_step = share * per_step
+
+    def _find_shortest(self, num_samples: int) -> float:
+        """Returns the shortest leases with which such batches stay within the leader's limits."""
+        # A sample is merged about H steps after training, so at most 2H steps are unmerged.
+        return 2 * self._settings.sync_interval * num_samples / _USUAL_LEASES
 
     def _check_size(self, num_samples: int, shares: Mapping[LeaseQueue, float]) -> None:
         if num_samples < 1:
             raise UsageError(
                 Reason.CONFIG_CONFLICT, f"cannot take {num_samples} samples; take at least 1"
             )
-        # A sample is merged about H steps after training, so at most 2H steps are unmerged.
-        lease_length = 2 * self._settings.sync_interval * num_samples / _USUAL_LEASES
+        lease_length = self._find_shortest(num_samples)
         if not self._sources.are_served and lease_length > self._settings.data_lease_length:
             raise UsageError(
                 Reason.CONFIG_CONFLICT,
@@ -316,13 +329,15 @@ class LeasedData:
                 "data_lease_length, or upgrade it to 0.7.0 or later",
             )
         for queue, share in shares.items():
-            if 0 < queue.length < share * lease_length:  # A lease ends with its epoch.
-                raise UsageError(
-                    Reason.CONFIG_CONFLICT,
-                    f"batches of {num_samples} would pass over the {queue.length} samples of "
+            if 0 < queue.length < share * lease_length:
+                message = (
+                    f"batches of {num_samples} pass over the {queue.length} samples of "
                     f"{describe_source(queue.name)} more than {_USUAL_LEASES // 2} times in each "
-                    "sync; use more data, or a lower batch size or weight",
+                    "sync; use more data, or a lower batch size or weight"
                 )
+                if not self._sources.are_served:  # Such a leader ends each lease with its epoch.
+                    raise UsageError(Reason.CONFIG_CONFLICT, message)
+                self._sources.warn_once(Reason.SOURCE_REPEATS, queue.name, message)
 
     def _awaits_seed(self, queue: LeaseQueue) -> bool:
         """Whether leases came before the script stated a seed, which the run must yet confirm."""
@@ -434,9 +449,22 @@ class LeasedData:
 
     @property
     def wants(self) -> bool:
-        """Whether any source needs another lease."""
+        """Whether any source needs another lease, or has a reserve to give back."""
         with self._lock:
-            return any(self._find_wanting())
+            return any(self._find_wanting()) or bool(self._find_idle())
+
+    def _find_idle(self) -> list[LeaseQueue]:
+        since = self._drawn_at - _IDLE_SYNCS * self._settings.sync_interval
+        idle = (x for x in self._sources.queues.values() if x.wanted_at < since and x.has_reserve)
+        return [x for x in idle if x.name != UNNAMED or not self._leases_unasked()]
+
+    def drop_idle_reserves(self) -> dict[DataSource, list[Lease]]:
+        """Removes and returns the reserves of the sources that the script no longer reads.
+
+        The leader must hear of them before the next request for leases, or at the next join.
+        """
+        with self._lock:
+            return {x.source: x.drop_reserve() for x in self._find_idle()}
 
     def _find_wanting(self) -> Iterator[LeaseQueue]:
         sources = self._sources

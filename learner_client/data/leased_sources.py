@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from decoupled_diloco.errors import Reason, UsageError
 from decoupled_diloco.values.counts import MAX_COUNT
-from decoupled_diloco.values.data_sources import UNNAMED, DataSource, check_num_sources
+from decoupled_diloco.values.data_sources import BY_LENGTH, UNNAMED, DataSource, check_num_sources
 from learner_client.data.lease_queue import LeaseQueue
 from learner_client.data.mixture import check_same_length, describe_other_seed
 from learner_client.data.order import is_slow_to_begin
@@ -93,15 +93,20 @@ class LeasedSources:
             check_num_sources([*new, *self.queues, *self._recorded])
         return [self._find(source) for source in declared]
 
-    def find_by_length(self, length: int, shuffle_seed: int | None) -> LeaseQueue:
-        """Returns the queue of data without a name. See `LeasedData.indices` for the errors."""
+    def find_by_length(self, length: int, shuffle_seed: int | None, shortest: float) -> LeaseQueue:
+        """Returns the queue of data without a name. See `LeasedData.indices` for the errors.
+
+        The unnamed source's leases end with its epochs. Data of fewer samples than the ``shortest``
+        lease that its batches need therefore becomes a source of its own.
+        """
         if not 0 <= length <= MAX_COUNT:
             raise UsageError(
                 Reason.CONFIG_INVALID, f"length is {length}; give the samples of the data set"
             )
         seed = "" if shuffle_seed is None else str(int(shuffle_seed))
-        own = DataSource(f"unnamed-{length}", length, seed)
-        if length and self.are_served and self._is_apart(own):
+        known = length or self.unnamed.length
+        own = DataSource(f"{BY_LENGTH}{known}", known, seed)
+        if known and self.are_served and (known < shortest or self._is_apart(own)):
             return self.find_named([own])[0]
         unnamed = self.unnamed
         if not (unnamed.length or unnamed.is_recorded):
@@ -131,7 +136,7 @@ class LeasedSources:
         check_same_length(declared, queue.length)
         if queue.run_seed not in ("", declared.seed):
             message = describe_other_seed(declared.seed, queue.run_seed)
-            self._warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
+            self.warn_once(Reason.SEED_DIFFERS, queue.run_seed, message)
         return queue
 
     def on_drawn_by_length(self, queue: LeaseQueue) -> None:
@@ -141,9 +146,12 @@ class LeasedSources:
         if last is None and queue.name and queue.name not in self._recorded:
             others = [self.unnamed.source, *self._recorded.values()]
             if lengths := [
-                x.length for x in others if x.length and x.name in (UNNAMED, f"unnamed-{x.length}")
+                x.length
+                for x in others
+                if x.length not in (0, queue.length)
+                and x.name in (UNNAMED, f"{BY_LENGTH}{x.length}")
             ]:
-                self._warn_once(
+                self.warn_once(
                     Reason.SOURCES_UNNAMED,
                     "other",
                     f"the run has data of {lengths[0]} samples, and this script's has "
@@ -151,7 +159,7 @@ class LeasedSources:
                     "the same data, samples now repeat: give every learner the same data set",
                 )
         elif last is not None and last is not queue and queue.num_handed:
-            self._warn_once(
+            self.warn_once(
                 Reason.SOURCES_UNNAMED,
                 "in turn",
                 f"data sets of {last.length} and {queue.length} samples are drawn from in turn, "
@@ -160,7 +168,8 @@ class LeasedSources:
                 "sampler for held-out data",
             )
 
-    def _warn_once(self, reason: Reason, case: str, message: str) -> None:
+    def warn_once(self, reason: Reason, case: str, message: str) -> None:
+        """Raises a warning, unless it has done so for this reason and case."""
         if (reason, case) not in self._warned:
             self._warned.add((reason, case))
             self._warn(reason, message)

@@ -6,17 +6,13 @@ a restart or another mixture continues each source in its recorded order.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
-from typing import Final
 
 from decoupled_diloco.errors import Reason
 from decoupled_diloco.values.data_sources import DataSource, check_num_sources
 from learner_client.data.mixture import check_same_length, describe_other_seed
 from learner_client.data.record import SourceCount
 from learner_client.private_names import Warn
-
-_LABEL: Final = re.compile(r"source (\S+) of (\d+) with seed (-?\d+)")
 
 
 class NamedCounts:
@@ -40,10 +36,9 @@ class NamedCounts:
         self.counts = {}
         others = []
         for count in counts:
-            if match := _LABEL.fullmatch(count.name):
-                name, length, seed = match.groups()
-                self._sources[name] = DataSource(name, int(length), seed)
-                self.counts[name] = count
+            if source := DataSource.from_label(count.name):
+                self._sources[source.name] = source
+                self.counts[source.name] = count
             else:
                 others.append(count)
         return others
@@ -72,8 +67,6 @@ class NamedCounts:
         """Adds the samples that an inner step has consumed, by the name of their source."""
         counts = {name: x._replace(per_step=0) for name, x in self.counts.items()}
         for name, amount in amounts.items():
-            source = self._sources[name]
-            label = f"source {name} of {source.length} with seed {source.seed}"
             total = self.count_consumed(name, num_shares) + amount
-            counts[name] = SourceCount(label, 0, num_shares, total, amount)
+            counts[name] = SourceCount(self._sources[name].label, 0, num_shares, total, amount)
         self.counts = counts

@@ -11,7 +11,7 @@ from decoupled_diloco.rpc.wire import incarnation_to, malformed
 from decoupled_diloco.v1 import synchronizer_pb2
 from learner_client.core.retry import Backoff
 from learner_client.state.grants import Grant
-from learner_client.sync.lease_messages import lease_from, source_leases_from
+from learner_client.sync.lease_messages import lease_from, source_leases_from, source_leases_to
 from learner_client.sync.link import LearnerLink
 
 _RETRIED: Final = frozenset({Reason.UNAVAILABLE, Reason.STARTING, Reason.DRAINING})
@@ -51,7 +51,7 @@ class Leaser:
                 self._request = request
                 response = await self._send(request)
                 self._request = None
-                if not self._accept(request, response):
+                if not (request.returned or self._accept(request, response)):
                     self._link.exchange.data.waits(
                         "a step report; this learner holds too many leases"
                     )
@@ -60,7 +60,9 @@ class Leaser:
 
     def _make_request(self, grant: Grant) -> synchronizer_pb2.LeaseDataRequest | None:
         data = self._link.exchange.data
-        if not (wishes := data.list_wishes()):
+        returned = data.drop_idle_reserves()
+        wishes = {} if returned else data.list_wishes()
+        if not (returned or wishes):
             return None
         return synchronizer_pb2.LeaseDataRequest(
             learner_id=self._link.identity.learner_id,
@@ -68,6 +70,7 @@ class Leaser:
             request_id=f"{self._link.runtime.rng.getrandbits(128):032x}",
             clock=self._link.clock(),
             data_length=data.length,
+            returned=source_leases_to(returned),
             wishes=[
                 synchronizer_pb2.LeaseWish(source=source_to(source), num_samples=num_samples)
                 for source, num_samples in wishes.items()

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from decoupled_diloco.rpc.data_sources import source_from, source_to
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource, LeasePlaces
+from decoupled_diloco.values.packed_places import PackedPlaces
 from learner_client.data.leases import Lease
 
 _BySource = Mapping[DataSource, Sequence[Lease]]
@@ -37,12 +38,9 @@ def unnamed_leases_to(leases: _BySource) -> list[pb.DataLease]:
     return [_lease_to(x) for source, own in leases.items() if source.name == UNNAMED for x in own]
 
 
-def places_to(places: LeasePlaces | None) -> pb.LeasePlaces | None:
-    """Returns the message of the places in named sources, if there are any."""
-    if not places:
-        return None
-    lease_ids, positions = zip(*places.values(), strict=True)
-    return pb.LeasePlaces(sources=list(places), lease_ids=lease_ids, positions=positions)
+def places_to(places: LeasePlaces | None) -> bytes:
+    """Returns the packed places in named sources; empty without any."""
+    return PackedPlaces.pack(places).packed if places else b""
 
 
 def _lease_to(lease: Lease) -> pb.DataLease:

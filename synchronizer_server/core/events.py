@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from decoupled_diloco.errors import Reason
-from decoupled_diloco.values.data_sources import UNNAMED, LeasePlaces
+from decoupled_diloco.values.data_sources import UNNAMED
 from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation, Version
 from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
 
@@ -152,7 +153,7 @@ class StepReported(Event):
     loss: float | None = None
     data_lease_id: int = 0
     data_position: int = 0
-    data_places: LeasePlaces | None = None
+    data_places: PackedPlaces | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,6 +182,15 @@ class DataRequested(Event):
     request_id: str
     data_length: int = 0
     wishes: tuple[LeaseWish, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DataReturned(Event):
+    """A learner gave back the untrained ends of leases, because it no longer reads the sources."""
+
+    learner_id: str
+    incarnation: Incarnation
+    sources: tuple[SourceClaims, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,7 +11,8 @@ Releases up to 0.6.0 read only format 3, which lacks that object. A run that the
 still written in it, with the newer data in ``tokens_processed_by_learner``, under names such as
 ``"learner-0 discarded"``. No learner id has a space, so those releases never look such entries up.
 Release 0.5.0 adds up the entries that it does not know, so other values are spelled out in a name
-whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``.
+whose number is 0: ``"learner-0 marks 52,7,360,1 53,7,364,0"``. The unnamed source's seed lies
+there too, because it must be committed, replicated and restored together with the leases.
 """
 
 from __future__ import annotations
@@ -257,9 +258,6 @@ def _mark_from(text: str) -> MarkRecord:
 def _check_consistent(record: RoundRecord) -> None:
     """Refuses a record whose parts contradict each other."""
     check_data(record.data, record.leases)
-    marks = (mark for account in record.accounts.values() for mark in account.marks)
-    if any(len(place) != 2 for mark in marks for place in mark.named.values()):
-        raise corrupt("record.accounts", "a place is not a lease and a position")
     if not record.versions:
         raise corrupt("record.versions", "a record needs at least one fragment")
     here = (record.term, record.global_step)

@@ -40,7 +40,7 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
             leases.free_leases(learner_id)
     for name, later in discarded.sources.items():
         earlier = restored.sources.get(name)
-        if earlier is None or earlier.length != later.length:
+        if earlier is None or earlier.source.length != later.source.length:
             restored.begin_anew(later.source)
             earlier = restored.sources[name]
         # Samples that already waited for a second training at the snapshot are not at fault.
@@ -55,7 +55,7 @@ def skip_trained(cut: RoundRecord, newest: RoundRecord) -> RoundRecord:
 
 def count_merged(record: RoundRecord) -> int:
     """Returns the merged or skipped samples of all sources."""
-    return record.data.num_merged + sum(x.data.num_merged for x in record.extensions.sources)
+    return sum(x.merged for x in _load(record).totals_by_source().values())
 
 
 def _load(record: RoundRecord) -> DataLeases:

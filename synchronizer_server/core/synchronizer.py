@@ -225,7 +225,7 @@ class SynchronizerCore:
             case ev.RoundPersisted():
                 self._scheduler.on_persisted(event, now)
                 self.snapshots.on_published(now)
-            case ev.DataRequested() | ev.DataFailed():
+            case ev.DataRequested() | ev.DataReturned() | ev.DataFailed():
                 self._data.take(event, now)
             case ev.SumStaged():
                 self._pushes.on_sum_staged(event, now)

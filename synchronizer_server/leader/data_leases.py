@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.data_sources import source_to
-from decoupled_diloco.rpc.wire import check_count, incarnation_from
+from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
-from decoupled_diloco.values.data_sources import DataSource, check_num_sources
+from decoupled_diloco.values.data_sources import BY_LENGTH, DataSource, check_num_sources
 from synchronizer_server.core import effects as fx
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.data.records import DataLease
@@ -18,7 +18,7 @@ from synchronizer_server.core.state import CoreState
 from synchronizer_server.core.waits import claimants_text
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.incarnations import require_current
-from synchronizer_server.rpc.convert import check_id, wishes_from
+from synchronizer_server.rpc.convert import check_id, source_claims_from, wishes_from
 
 
 def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
@@ -41,6 +41,8 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     check_id(request.request_id, "request_id")
     incarnation = incarnation_from(request.incarnation)
     require_current(engine, request.learner_id, incarnation)
+    if request.returned:
+        return _take_back(engine, request)
     wishes = wishes_from(request.wishes)
     check_sources(state, (x.source for x in wishes), knows_sources=bool(wishes))
     wait_s = state.claims_until - engine.deps.clock()
@@ -78,6 +80,19 @@ def lease_data(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResp
     )
 
 
+def _take_back(engine: Engine, request: pb.LeaseDataRequest) -> pb.LeaseDataResponse:
+    if request.wishes:
+        raise malformed("a request both returns data and asks for leases")
+    engine.handle(
+        ev.DataReturned(
+            learner_id=request.learner_id,
+            incarnation=incarnation_from(request.incarnation),
+            sources=source_claims_from(request.returned),
+        )
+    )
+    return pb.LeaseDataResponse(clock=engine.clock_message())
+
+
 def _grant_message(source: DataSource, lease: DataLease | None) -> pb.SourceLeases:
     message = pb.SourceLeases(source=source_to(source))
     if lease is not None:
@@ -98,18 +113,22 @@ def check_sources(state: CoreState, stated: Iterable[DataSource], *, knows_sourc
     if state.data is None:
         return
     if state.data.has_named and not knows_sources:
+        name = next(filter(None, state.data.sources))
+        origin = " (a further or very long data set gets such a name)"
         raise DilocoError(
             Reason.PROTOCOL_MISMATCH,
-            "this run has named data sources, which the learner's release cannot read; upgrade "
-            "the learner to 0.7.0 or later",
+            "this run has named data sources, which the learner's release cannot read, such as "
+            f"{name!r}{origin if name.startswith(BY_LENGTH) else ''}; upgrade the learner to 0.7.0 "
+            "or later",
         )
-    check_num_sources([*state.data.sources, *(x.name for x in stated)])
+    if new := [x.name for x in stated if x.name not in state.data.sources]:
+        check_num_sources([*state.data.sources, *new])
 
 
 def sources_for_learners(state: CoreState) -> list[pb.DataSource]:
     """Returns the recorded sources. Those of a branch include its parent's."""
     sources = () if state.data is None else state.data.sources.values()
-    return [source_to(x.source) for x in sources if x.length]
+    return [source_to(x.source) for x in sources if x.source.length]
 
 
 def settings_for_learners(state: CoreState) -> RunSettings:

@@ -90,17 +90,18 @@ class Engine:
         self.cuts = Cuts(deps, self.fragments, self.totals, self.spawn)
         self.sites = Sites(deps, self.fragments)
         self._site_monitor = SiteMonitor(deps, self.sites)
+        self.positions = DataPositions(deps, self.spawn)
         self.rounds = RoundWork(
             deps,
             self.fragments,
             codecs,
             totals=self.totals,
             sites=self.sites,
+            positions=self.positions,
             timings=self.timings,
             handle=self.handle,
         )
         self.recoveries = Recoveries(self.send_to, deps.journal)
-        self.positions = DataPositions(deps, self.spawn)
         self.curves = RunCurves(deps, self.spawn)
         self.snapshots = SnapshotCoordinator(
             deps,
@@ -490,7 +491,7 @@ class Engine:
     def _completed(self, effect: fx.Completed) -> None:
         outcome = "complete" if self.core.state.finished else "drained"
         logger.info("%s at global step %d", outcome, effect.global_step)
-        self.rounds.journal_account()
+        self.rounds.journal_account(is_last=True)
         self.deps.journal.write(
             outcome, global_step=effect.global_step, num_tokens=self.core.state.length.num_tokens
         )

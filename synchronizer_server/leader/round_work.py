@@ -24,7 +24,9 @@ from synchronizer_server.fragments.merger import Merged
 from synchronizer_server.leader.dependencies import Dependencies
 from synchronizer_server.leader.fragments import Fragments
 from synchronizer_server.leader.frozen_pieces import FrozenPieces
+from synchronizer_server.leader.positions import DataPositions
 from synchronizer_server.leader.sites.routing import Sites
+from synchronizer_server.leader.source_totals import count_by_source
 from synchronizer_server.merge.flattening import may_skip_flattening
 from synchronizer_server.stats.timings import Timings
 from synchronizer_server.stats.totals import Totals
@@ -33,6 +35,9 @@ logger = logging.getLogger(__name__)
 
 PERSIST_RETRY_S: Final = 1.0
 """Wait before a failed commit is tried again, seconds."""
+
+_SOURCES_PER_ROUND: Final = 4
+"""The journal lists all sources so rarely that an average round counts at most so many."""
 
 _PLAIN_STEPS: Final = (
     "rounds take Nesterov's plain step, which learns less per token, because {}. A new run with "
@@ -49,6 +54,7 @@ class RoundWork:
         codecs: chooses the codecs of pushes and updates.
         totals: counts published rounds.
         sites: have totals of their own.
+        positions: those of fixed data shards.
         timings: records durations and store failures.
         handle: feeds an event to the core.
     """
@@ -61,12 +67,15 @@ class RoundWork:
         *,
         totals: Totals,
         sites: Sites,
+        positions: DataPositions,
         timings: Timings,
         handle: Callable[[ev.Event], object],
     ) -> None:
         self._deps = deps
         self._totals = totals
         self._sites = sites
+        self._positions = positions
+        self._sources_due_at = 0
         self._timings = timings
         self._fragments = fragments
         self._handle = handle
@@ -268,13 +277,14 @@ class RoundWork:
                 "script",
             )
 
-    def journal_account(self) -> None:
+    def journal_account(self, *, is_last: bool = False) -> None:
         """Writes the accounts of work and data for the report; once per sync, and at the end."""
         state = self._deps.core.state
         learners = {name: x.work for name, x in state.account.items()}
         named = {}
-        if state.data is not None and state.data.has_named:
-            totals = state.data.totals_by_source().items()
+        is_due = is_last or state.committed >= self._sources_due_at
+        if is_due and (totals := count_by_source(state, self._positions.current()).items()):
+            self._sources_due_at = state.committed + len(totals) // _SOURCES_PER_ROUND
             named["sources"] = {name: (x.length, x.merged, x.returned) for name, x in totals}
         self._deps.journal.write("account", term=state.term, learners=learners, **named)
 

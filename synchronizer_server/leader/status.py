@@ -14,11 +14,11 @@ from synchronizer_server.core.data.records import DataTotals
 from synchronizer_server.core.pacing import Pace
 from synchronizer_server.core.roster import Learner
 from synchronizer_server.core.rounds import Round
-from synchronizer_server.core.state import CoreState
 from synchronizer_server.leader.engine import Engine
 from synchronizer_server.leader.sites.monitor import learners_by_site
 from synchronizer_server.leader.sites.relay_links import RelayLink
 from synchronizer_server.leader.sites.routing import Site
+from synchronizer_server.leader.source_totals import count_by_source
 from synchronizer_server.replication.replicas import Replicas
 from synchronizer_server.shards.status import shard_statuses
 
@@ -58,7 +58,7 @@ def status_message(
         role="leading",
         record_term=engine.deps.claim.term,
         replication=None if engine.deps.replicas is None else _replication(engine.deps.replicas),
-        data=data_status(state),
+        data=data_status(engine),
         owners=_owners(engine),
         shards=shard_statuses(engine.deps.shards),
         newest_protocol_version=ours().newest_on_wire,
@@ -161,33 +161,38 @@ def state_name(engine: Engine) -> str:
     return "seeding" if state.num_fragments else "starting"
 
 
-def data_status(state: CoreState) -> pb.DataStatus:
+def data_status(engine: Engine) -> pb.DataStatus:
     """Returns the progress through the training data."""
-    leases = state.data
-    if leases is None:
-        return pb.DataStatus(mode=state.settings.data_mode)
-    by_source = leases.totals_by_source()
-    totals = by_source.values()
+    state = engine.core.state
+    by_source = count_by_source(state, engine.positions.current())
+    if state.data is None:
+        return pb.DataStatus(mode=state.settings.data_mode, sources=_sources(by_source))
+    totals = list(by_source.values()) or [state.data.totals]
     num_merged = sum(x.merged for x in totals)
     length = sum(x.length for x in totals)
-    status = pb.DataStatus(
+    return pb.DataStatus(
         mode=state.settings.data_mode,
         epoch=num_merged // length if length else 0,
         num_free=min(sum(map(_count_free, totals)), MAX_COUNT),
         num_leased=sum(x.leased for x in totals),
         num_merged=num_merged,
         num_returned=sum(x.returned for x in totals),
+        sources=_sources(by_source),
     )
-    if leases.has_named:
-        for name, own in by_source.items():
-            status.sources.add(
-                name=name,
-                length=own.length,
-                num_merged=own.merged,
-                share=own.merged / max(num_merged, 1),
-                epochs=own.merged / own.length if own.length else 0.0,
-            )
-    return status
+
+
+def _sources(by_source: Mapping[str, DataTotals]) -> list[pb.SourceStatus]:
+    num_merged = sum(x.merged for x in by_source.values())
+    return [
+        pb.SourceStatus(
+            name=name,
+            length=own.length,
+            num_merged=own.merged,
+            share=own.merged / max(num_merged, 1),
+            epochs=own.merged / own.length if own.length else 0.0,
+        )
+        for name, own in by_source.items()
+    ]
 
 
 def _count_free(totals: DataTotals) -> int:

@@ -118,8 +118,9 @@ def with_own_data(
         return record
     if settings.data_mode == "leases" and settings.data_length in (0, record.data.length):
         return record
-    named = record.extensions.sources if settings.data_mode == "leases" else ()
-    extensions = Extensions(sources=named, unknown=record.extensions.unknown)
+    extensions = Extensions(unknown=record.extensions.unknown)
+    if settings.data_mode == "leases":  # The named sources continue.
+        extensions = dataclasses.replace(record.extensions, seed="", trained=())
     data = DataRecord(went_back=record.data.went_back)
     return dataclasses.replace(record, data=data, leases=(), extensions=extensions)
 

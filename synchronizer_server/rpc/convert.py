@@ -13,7 +13,8 @@ from decoupled_diloco.rpc.wire import check_count, incarnation_from, malformed
 from decoupled_diloco.storage.snapshots import SnapshotName
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
-from decoupled_diloco.values.data_sources import MAX_SOURCES, LeasePlaces
+from decoupled_diloco.values.data_sources import MAX_SOURCES
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import MAX_OPEN_LEASES
 from synchronizer_server.core.data.records import DataLease, DataRange, LeaseWish, SourceClaims
@@ -130,16 +131,12 @@ def wishes_from(messages: Sequence[pb.LeaseWish]) -> tuple[LeaseWish, ...]:
     return tuple(LeaseWish(source_from(x.source), x.num_samples) for x in messages)
 
 
-def places_from(step: pb.InnerStep) -> LeasePlaces | None:
+def places_from(step: pb.InnerStep) -> PackedPlaces | None:
     """Returns a report's places in the named sources, if it has any. Raises MALFORMED."""
-    if not step.HasField("data_places"):
-        return None
-    places = step.data_places
-    if not len(places.sources) == len(places.lease_ids) == len(places.positions) <= MAX_SOURCES:
-        raise malformed("the lists of data places differ in length or are too long")
-    check_count(max(places.positions, default=0), "a data position")
-    pairs = zip(places.lease_ids, places.positions, strict=True)
-    return dict(zip(places.sources, pairs, strict=True))
+    try:
+        return PackedPlaces.read(step.data_places) if step.data_places else None
+    except ValueError as error:
+        raise malformed(str(error)) from error
 
 
 def _check_source_names(names: Sequence[str]) -> None:

@@ -12,7 +12,7 @@ from decoupled_diloco.storage.store_format import STORE_FORMAT, seal, unseal
 
 
 class ShardPosition(NamedTuple):
-    """The fields of a ``LoaderRecord``. Only learners read its bytes."""
+    """The fields of a ``LoaderRecord``. Learners define the form of its bytes."""
 
     local_step: int
     starts: bytes

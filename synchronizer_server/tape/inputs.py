@@ -11,11 +11,12 @@ from decoupled_diloco.errors import Reason
 from decoupled_diloco.values import versions
 from synchronizer_server.core import events, records
 from synchronizer_server.core.data import records as data_records
+from synchronizer_server.core.data import source_record
 from synchronizer_server.core.state import Restored
 
 _VALUES: Final[dict[str, type]] = {
     name: value
-    for module in (events, records, data_records, versions)
+    for module in (events, records, data_records, source_record, versions)
     for name, value in vars(module).items()
     if isinstance(value, type) and (dataclasses.is_dataclass(value) or issubclass(value, tuple))
 } | {"Restored": Restored}

@@ -14,6 +14,7 @@ from benchmarks.harness.polling import until, wait_for
 from benchmarks.harness.synchronizer import Synchronizer
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.v1 import synchronizer_pb2
+from decoupled_diloco.values.packed_places import PackedPlaces
 from learner_client import Island, Learner, ModuleParameters
 from tests.support.learner import island_cases as cases
 from tests.support.learner.island_ranks import Job, forget_groups
@@ -276,7 +277,8 @@ def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mod
         response = synchronizer_pb2.LeaseDataResponse()
         for wish, epoch in zip(request.wishes, epochs, strict=False):
             granted = response.granted.add(source=wish.source)
-            granted.leases.add(lease_id=epoch + 1, epoch=epoch, stop=wish.source.length)
+            start = epoch * wish.source.length
+            granted.leases.add(lease_id=epoch + 1, start=start, stop=start + wish.source.length)
         return response
 
     monkeypatch.setattr(ScriptedSynchronizer, "Join", join_with_sources)
@@ -288,7 +290,9 @@ def test_every_rank_gets_its_own_samples_of_a_mixture(job, monkeypatch, data_mod
     num_code = [sum(index >= 300 for index in batch) for batch in batches]
     assert num_code == pytest.approx([2] * 4, abs=1)
     if data_mode == "leases":
-        assert server.service.steps[0].data_places.positions == [32 - sum(num_code), sum(num_code)]
+        places = PackedPlaces.read(server.service.steps[0].data_places)
+        assert places.find("web") == (1, 32 - sum(num_code))
+        assert places.find("code") == (2, 100 + sum(num_code))
 
 
 def test_an_island_that_ignores_epochs_leases_ahead_into_later_ones(job, monkeypatch):

@@ -95,3 +95,10 @@ async def test_a_wait_that_would_block_the_event_loop_is_refused(tmp_path):
         with pytest.raises(UsageError, match="draw the batches in a thread"):
             next(iter(FleetBatchSampler(script.learner, {"web": 100}, 4)))
         assert len(await draw(script, {"web": 100})) == 4
+
+
+async def test_a_batch_far_larger_than_unnamed_data_does_not_end_the_site(tmp_path, caplog):
+    async with hub_in(tmp_path, LEASES) as hub, Site(hub, tmp_path) as site:
+        await draw(site, 5)
+        assert sorted(await draw(site, 5, 5000)) == sorted([*range(5)] * 1000)
+    assert "pass over the 5 samples" in caplog.text

@@ -55,7 +55,7 @@ def test_shares_hold_through_kills_a_failover_and_an_added_site(seed):
         fleet.restart(fleet.learners[0], 2)
         fleet.run_to(14)
         samples = samples_in_model(fleet)
-        status = data_status(fleet.engine.core.state)
+        status = data_status(fleet.engine)
         assert fleet.engine.core.state.term > 1
         assert fleet.merged_share("l2") > 0.5
     assert shares_of(samples) == pytest.approx(WEIGHTS, abs=0.002)
@@ -113,3 +113,54 @@ def test_a_site_150_ms_away_does_not_wait_for_batches_of_8192(step_s):
         num_waits = data.status.num_waits
         fleet.run_to(4)
         assert (data.status.num_waits, data.status.num_lost) == (num_waits, 0)
+
+
+@pytest.mark.parametrize("failover_at", [5, *for_release(4.5, 4.7, 4.8, 5.2, 5.3, 5.5, 5.7, 6)])
+def test_a_finished_stage_gives_its_reserve_back_and_may_continue_later(failover_at):
+    mixture = Mixture({"books": 1500, "web": 10**6})
+    mixture.set_weights({"books": 1})
+    with marked_fleet(*[Site(batch=16, mixture=mixture)] * 2, **LEASES) as fleet:
+        fleet.run_to(1)
+        mixture.set_weights({"web": 1})
+        fleet.run_to(failover_at)
+        fleet.restart(fleet.leader(), 5)
+        fleet.run_to(7)
+        assert fleet.engine.core.state.data.totals_by_source()["books"].leased == 2
+        mixture.set_weights({"books": 1})
+        fleet.run_to(12)
+        books = [x for x in samples_in_model(fleet) if x < 1500]
+    assert len(set(books[:1300])) == 1300
+    assert len(set(books)) == 1500
+
+
+def test_a_batch_may_pass_over_a_source_many_times():
+    mixture = Mixture({"tiny": 3})
+    with marked_fleet(Site(batch=600, lease_s=0.15, mixture=mixture), **LEASES) as fleet:
+        fleet.run_to(2)
+        status = fleet.learners[0].learner.data.status
+    assert (status.num_waits, status.num_lost) == (1, 0)
+    assert Counter(fleet.steps[-1].samples) == {0: 200, 1: 200, 2: 200}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_many_sources_end_their_epochs_together_through_faults(seed):
+    """Their leases last for several syncs, and must still not hold back the end of an epoch."""
+    length = 200
+    mixture = Mixture({str(i): length for i in range(128)})
+    sites = Site(1, 64, mixture=mixture), Site(3, 32, mixture=mixture)
+    with marked_fleet(*sites, seed=seed, **LEASES) as fleet:
+        fleet.run_to(5)
+        fleet.restart(fleet.learners[1], 20)
+        fleet.run_to(8)
+        fleet.restart(fleet.leader(), 5)
+        fleet.run_to(10)
+        fleet.add_site(Site(1.5, 32, mixture=mixture))
+        fleet.run_to(32)
+        samples = samples_in_model(fleet)
+    num_faults = 3
+    per_sync = H * sum(x.site.batch for x in fleet.learners) / 128
+    for start in mixture.offsets:
+        first_epoch = up_to_last_new([x for x in samples if start <= x < start + length])
+        assert len(set(first_epoch)) == length
+        assert len(first_epoch) - length <= num_faults * per_sync

@@ -11,7 +11,13 @@ from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.leases import DataLeases
 from synchronizer_server.core.data.records import DataLease, LeaseWish, SourceClaims
 from synchronizer_server.core.effects import GrantData
-from synchronizer_server.core.events import DataFailed, DataRequested, LearnerJoined, StepReported
+from synchronizer_server.core.events import (
+    DataFailed,
+    DataRequested,
+    DataReturned,
+    LearnerJoined,
+    StepReported,
+)
 from synchronizer_server.core.roster import Learner, LearnerState
 from synchronizer_server.core.state import CoreState
 
@@ -25,8 +31,8 @@ class DataDispatcher:
     state: CoreState
     _full: dict[str, Incarnation] = field(default_factory=dict)
 
-    def take(self, event: DataRequested | DataFailed, now: float) -> None:
-        """Leases ranges to a learner that asks, or records the samples that it has failed on."""
+    def take(self, event: DataRequested | DataReturned | DataFailed, now: float) -> None:
+        """Leases ranges to a learner that asks, takes some back, or records a failure on them."""
         learner = self.state.roster.current(event.learner_id, event.incarnation)
         leases = self.state.data
         if leases is None or learner is None:
@@ -37,12 +43,15 @@ class DataDispatcher:
             )
             return
         learner.last_seen_at = now
+        if isinstance(event, DataReturned):
+            leases.take_back(event.learner_id, event.incarnation, event.sources)
+            return
         for wish in event.wishes or [LeaseWish(DataSource(UNNAMED, event.data_length))]:
             name = wish.source.name
             self._declare(leases, wish.source)
             lease = None
             # A learner that states wishes learns the run's length without a lease.
-            if not event.wishes or wish.source.length in (0, leases.sources[name].length):
+            if not event.wishes or wish.source.length in (0, leases.sources[name].source.length):
                 lease = leases.grant(
                     event.learner_id, event.incarnation, event.request_id, name, wish.num_samples
                 )
@@ -129,8 +138,9 @@ class DataDispatcher:
     def _away(self) -> Iterator[Learner]:
         leases = self.state.data
         if leases is not None:
-            holders = (self.state.roster.find(x) for x in leases.holders())
-            yield from (x for x in holders if x is not None and x.state not in _HERE)
+            known = map(self.state.roster.find, leases.learner_ids)
+            away = (x for x in known if x is not None and x.state not in _HERE)
+            yield from (x for x in away if leases.has_leases(x.learner_id))
 
     def _until(self, learner: Learner) -> float:
         # Silence does not count during the claim period, while learners are still rejoining.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from decoupled_diloco.values.versions import Incarnation
@@ -25,6 +25,11 @@ class OpenLease:
         """The unmerged remainder."""
         where = self.lease.where
         return DataRange(where.epoch, self.merged_to, where.stop)
+
+    def find_stop(self, lease_id: int, position: int) -> int:
+        """Returns where its samples end that precede a position in this lease or a later one."""
+        stop = self.lease.where.stop
+        return max(min(position, stop), self.merged_to) if lease_id == self.lease.lease_id else stop
 
 
 @dataclass(slots=True, kw_only=True)
@@ -66,13 +71,33 @@ class Holder:
         self.in_use = max(self.in_use, lease_id)
         return True
 
+    def count_before(self, lease_id: int, position: int) -> int:
+        """Returns the number of open samples before a position in a lease."""
+        count = 0
+        for own_id, open_lease in self.leases.items():
+            if own_id > lease_id:
+                break
+            count += open_lease.find_stop(lease_id, position) - open_lease.merged_to
+        return count
+
+    def cut(self, lease_id: int, position: int) -> list[DataRange]:
+        """Ends a lease at a position. Returns the range that this frees, if there is one."""
+        open_lease = self.leases.get(lease_id)
+        if open_lease is None or position >= open_lease.lease.where.stop:
+            return []
+        if position <= open_lease.merged_to:
+            return [self.leases.pop(lease_id).rest]
+        where = open_lease.lease.where
+        open_lease.lease = DataLease(lease_id=lease_id, where=replace(where, stop=position))
+        return [replace(where, start=position)]
+
     def advance_to(self, lease_id: int, position: int) -> Iterator[DataRange]:
         """Removes and yields the open samples before a position in a lease."""
         for own_id, open_lease in list(self.leases.items()):
             if own_id > lease_id:
                 break
             where = open_lease.lease.where
-            stop = min(position, where.stop) if own_id == lease_id else where.stop
+            stop = open_lease.find_stop(lease_id, position)
             if stop > open_lease.merged_to:
                 yield DataRange(where.epoch, open_lease.merged_to, stop)
                 open_lease.merged_to = stop

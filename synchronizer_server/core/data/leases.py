@@ -13,6 +13,10 @@ Merged positions advance only with committed rounds, so they agree with the roun
 restart, holders claim the leases granted since the last record. No new lease is granted during this
 claim period.
 
+A round advances a learner in nearly all its sources, so it does not visit the named ones. It only
+notes the packed places up to which that learner is merged. A source catches up with those places
+before anything else changes it.
+
 A training learner never waits for merges, because a merge may need its next step. Its number of
 leases is still bounded. Beyond 512 unmerged leases, new ones grow longer. At `MAX_OPEN_LEASES`, all
 are reclaimed and the learner continues with new ones.
@@ -20,7 +24,7 @@ are reclaimed and the learner continues with new ones.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -28,12 +32,12 @@ from decoupled_diloco.values.data_sources import (
     MAX_LEASE_SAMPLES,
     UNNAMED,
     DataSource,
-    LeasePlaces,
     describe_source,
 )
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks
+from synchronizer_server.core.data.marks import Marks, Places
 from synchronizer_server.core.data.records import (
     DataLease,
     DataRange,
@@ -42,10 +46,10 @@ from synchronizer_server.core.data.records import (
     LeaseRecord,
     MarkRecord,
     SourceClaims,
-    SourceRecord,
 )
 from synchronizer_server.core.data.returning import Returning
 from synchronizer_server.core.data.source import SourceLeases
+from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.extensions import Extensions
 
 MAX_UNTRAINED_LEASES: Final = 512
@@ -91,18 +95,40 @@ class DataLeases:
         self._lost: dict[str, Incarnation] = dict(record.lost)
         self.returning = Returning(record.went_back)
         unnamed = SourceRecord(
-            name=UNNAMED,
-            seed=extensions.seed,
+            source=DataSource(UNNAMED, length, extensions.seed),
             data=record,
             leases=tuple(leases),
             trained=extensions.trained,
         )
-        self.sources = {x.name: SourceLeases(x) for x in (unnamed, *extensions.sources)}
+        self.sources = {x.source.name: SourceLeases(x) for x in (unnamed, *extensions.sources)}
         self._marks = {
             learner_id: Marks(holder.incarnation)
             for source in self.sources.values()
             for learner_id, holder in source.holders.items()
         }
+        self._merged_to = dict(extensions.merged_to)
+        self._suspected: set[str] = set()
+        """The sources with suspects, which every round visits."""
+        for learner_id in extensions.merged_to:
+            self._catch_up_learner(learner_id)
+
+    def _catch_up_source(self, name: str) -> SourceLeases:
+        """Merges all learners' samples of a source up to their noted places, and returns it."""
+        for learner_id, places in self._merged_to.items():
+            self._settle_named(learner_id, places, [name], is_merged=True)
+        return self.sources[name]
+
+    def _catch_up_learner(self, learner_id: str) -> None:
+        """Merges a learner's samples of all sources up to its noted places."""
+        if (places := self._merged_to.pop(learner_id, None)) is not None:
+            self._settle_named(learner_id, places, self.sources, is_merged=True)
+
+    def _settle_named(
+        self, learner_id: str, places: PackedPlaces, names: Iterable[str], *, is_merged: bool
+    ) -> None:
+        for name in names:
+            if name != UNNAMED and (place := places.find(name)):
+                self.sources[name].settle(learner_id, place, is_merged=is_merged)
 
     # -- handing out -----------------------------------------------------------------------------
 
@@ -110,9 +136,7 @@ class DataLeases:
         """Begins a source with a new name, and records the first seed that is stated for it."""
         if source.name not in self.sources:
             self.begin_anew(source)
-        known = self.sources[source.name]
-        if known.length == source.length:
-            known.seed = known.seed or source.seed
+        self.sources[source.name].record_seed(source)
 
     def begin_anew(self, source: DataSource) -> None:
         """Begins a source at its first sample. No learner may hold a lease under its name."""
@@ -131,13 +155,15 @@ class DataLeases:
         Returns:
             A lease of about ``num_samples``, or None if this incarnation has reached a limit.
         """
-        source = self.sources[name]
+        source = self._catch_up_source(name)
         holder = source.holder_for(learner_id, incarnation)
         if self._marks_of(learner_id, incarnation) is None:
             self._marks[learner_id] = Marks(incarnation)
         known = holder.requests.get(request_id)
         if known is not None:
             return known
+        if place := self._marks[learner_id].newest.find(name):
+            holder.move_to(place[0])
         num_open = len(holder.leases)
         if holder.num_untrained >= MAX_UNTRAINED_LEASES or num_open >= MAX_OPEN_LEASES:
             return None
@@ -172,22 +198,18 @@ class DataLeases:
         local_step: int,
         lease_id: int,
         position: int,
-        named: LeasePlaces | None = None,
+        named: PackedPlaces | None = None,
     ) -> None:
         """Records a holder's places in all sources at a local step, ignoring impossible ones."""
         marks = self._marks_of(learner_id, incarnation)
         if marks is None or not marks.is_new(local_step):
             return
-        stated = {**(named or {}), UNNAMED: (lease_id, position)}
-        before = marks.newest
-        places = {}
-        for name, source in self.sources.items():
-            holder = source.holders.get(learner_id)
-            place = stated.get(name)
-            if holder and place and place >= before.get(name, place) and holder.move_to(place[0]):
-                places[name] = place
-        if places:
-            marks.add(local_step, places)
+        holder = self.unnamed.holders.get(learner_id)
+        place = (lease_id, position)
+        if holder and place >= (marks.newest.unnamed or place) and holder.move_to(lease_id):
+            marks.add(local_step, Places(place, named))
+        elif named is not None:
+            marks.add(local_step, Places(marks.newest.unnamed, named))
 
     def failed(
         self,
@@ -199,7 +221,8 @@ class DataLeases:
     ) -> None:
         """Records that a holder's script raised on some samples of a source."""
         if name in self.sources:
-            self.sources[name].failed(learner_id, incarnation, ranges, num_steps)
+            self._suspected.add(name)
+            self._catch_up_source(name).failed(learner_id, incarnation, ranges, num_steps)
 
     def settle(
         self, coverage_of: Callable[[str], Coverage], num_fragments: int
@@ -218,17 +241,22 @@ class DataLeases:
         for learner_id in sorted(self.holders()):
             runs = self._marks[learner_id].settle(coverage_of(learner_id), num_fragments)
             for is_merged, places in runs:
-                for name, place in places.items():
-                    merged = self.sources[name].settle(learner_id, place, is_merged=is_merged)
-                    if name == UNNAMED:
-                        listed += merged
-        for source in self.sources.values():
-            listed += source.set_aside()
+                if places.unnamed is not None:
+                    listed += self.unnamed.settle(learner_id, places.unnamed, is_merged=is_merged)
+                if places.named is not None and is_merged:
+                    self._merged_to[learner_id] = places.named
+                elif places.named is not None:
+                    self._catch_up_learner(learner_id)
+                    self._settle_named(learner_id, places.named, self.sources, is_merged=False)
+        for name in sorted(self._suspected):
+            listed += self._catch_up_source(name).set_aside()
+            if not self.sources[name].has_suspects:
+                self._suspected.remove(name)
         return tuple(listed)
 
     def mark_records(self, learner_id: str, coverage: Coverage) -> tuple[MarkRecord, ...]:
         """Returns a learner's unsettled positions, for a round record."""
-        return self._marks[learner_id].to_records(coverage) if self._holds(learner_id) else ()
+        return self._marks[learner_id].to_records(coverage) if self.has_leases(learner_id) else ()
 
     def restore_marks(self, learner_id: str, marks: Sequence[MarkRecord]) -> None:
         """Takes a learner's unsettled positions from the record that gave the leases."""
@@ -267,18 +295,34 @@ class DataLeases:
 
     def holders(self) -> list[str]:
         """Ids of learners that have leases that are not merged."""
-        return [learner_id for learner_id in self._marks if self._holds(learner_id)]
+        return [learner_id for learner_id in self._marks if self.has_leases(learner_id)]
 
-    def _holds(self, learner_id: str) -> bool:
+    @property
+    def learner_ids(self) -> list[str]:
+        """Ids of learners that may have leases. Unlike `holders`, it visits no source."""
+        return list(self._marks)
+
+    def has_leases(self, learner_id: str) -> bool:
+        """Whether a learner has leases that are not merged."""
         sources = self.sources.values()
         return learner_id in self._marks and any(x.has_leases(learner_id) for x in sources)
+
+    def take_back(
+        self, learner_id: str, incarnation: Incarnation, ends: Iterable[SourceClaims]
+    ) -> None:
+        """Frees the untrained ends of leases that their holder no longer wants."""
+        if self._marks_of(learner_id, incarnation) is None:
+            return
+        for own in ends:
+            if own.source.name in self.sources:
+                self._catch_up_source(own.source.name).take_back(learner_id, own.leases)
 
     def give_back(self, learner_id: str, incarnation: Incarnation) -> int:
         """Reclaims an incarnation's unmerged data, and returns the number of samples.
 
         The incarnation has then lost its leases, and none of its work may be merged any more.
         """
-        if self._marks_of(learner_id, incarnation) is None or not self._holds(learner_id):
+        if self._marks_of(learner_id, incarnation) is None or not self.has_leases(learner_id):
             return 0
         self._lost[learner_id] = incarnation
         self.returning.settled(learner_id)
@@ -286,9 +330,10 @@ class DataLeases:
 
     def free_leases(self, learner_id: str) -> int:
         """Frees a learner's unmerged samples in all sources, and returns their number."""
+        self._catch_up_learner(learner_id)
         marks = self._marks.pop(learner_id, None)
-        places = {} if marks is None else marks.newest
-        return sum(x.give_back(learner_id, places.get(x.name)) for x in self.sources.values())
+        places = Places() if marks is None else marks.newest
+        return sum(x.give_back(learner_id, places.find(name)) for name, x in self.sources.items())
 
     def why_lost(
         self,
@@ -330,7 +375,7 @@ class DataLeases:
         for claimed in sources or [SourceClaims(self.unnamed.source, tuple(claims))]:
             name = claimed.source.name
             source = self.sources.get(name) or _new_source(claimed.source)
-            if name != UNNAMED and source.length != claimed.source.length:
+            if name != UNNAMED and source.source.length != claimed.source.length:
                 return f"{describe_source(name)} has another length"
             why = source.why_lost(
                 learner_id,
@@ -338,6 +383,7 @@ class DataLeases:
                 claimed.leases,
                 longest=longest if may_claim else 0,
                 has_missed=has_missed,
+                may_be_cut=self.has_named,
             )
             if why is not None:
                 return f"in {describe_source(name)}, {why}" if name else why
@@ -368,10 +414,13 @@ class DataLeases:
         for claimed in sources:
             self.declare(claimed.source)  # Its leader may have died before it recorded the source.
         by_name = {x.source.name: x.leases for x in sources} or {UNNAMED: tuple(claims)}
-        num_returned = sum(
-            source.joined(learner_id, incarnation, previous, by_name.get(name, ()))
-            for name, source in self.sources.items()
-        )
+        self._catch_up_learner(learner_id)
+        num_returned = 0
+        for name, source in self.sources.items():
+            own = by_name.get(name, ())
+            num_returned += source.hand_over(
+                learner_id, own, previous=previous, to=incarnation, may_be_cut=self.has_named
+            )
         before = self._marks.pop(learner_id, None)
         if any(x.has_leases(learner_id) for x in self.sources.values()):
             marks = self._marks[learner_id] = Marks(incarnation)
@@ -394,7 +443,7 @@ class DataLeases:
     @property
     def length(self) -> int:
         """Samples per epoch of the unnamed source; 0 for endless data."""
-        return self.unnamed.length
+        return self.unnamed.source.length
 
     @property
     def record(self) -> DataRecord:
@@ -408,19 +457,25 @@ class DataLeases:
 
     def extend(self, extensions: Extensions) -> Extensions:
         """Returns a round record's extensions with the present state of the sources."""
-        named = tuple(x.record for x in self.sources.values() if x.name != UNNAMED)
+        named = tuple(x.record for name, x in self.sources.items() if name != UNNAMED)
         return replace(
-            extensions, seed=self.unnamed.seed, trained=self.unnamed.trained, sources=named
+            extensions,
+            seed=self.unnamed.source.seed,
+            trained=self.unnamed.trained,
+            sources=named,
+            merged_to=dict(self._merged_to),
         )
 
     @property
     def totals(self) -> DataTotals:
         """The totals of the unnamed source, in samples."""
-        return self.unnamed.totals
+        return self.unnamed.count_totals({})
 
     def totals_by_source(self) -> dict[str, DataTotals]:
         """Returns the totals by name. Beside named sources, an unused unnamed one is left out."""
-        totals = {name: source.totals for name, source in self.sources.items()}
+        totals = {
+            name: source.count_totals(self._merged_to) for name, source in self.sources.items()
+        }
         if self.has_named and not totals[UNNAMED].merged:
             del totals[UNNAMED]
         return totals
@@ -431,7 +486,7 @@ class DataLeases:
         for learner_id, holder in self.unnamed.holders.items():
             if not holder.leases:
                 continue
-            lease_id, position = self._marks[learner_id].newest.get(UNNAMED, (0, 0))
+            lease_id, position = self._marks[learner_id].newest.unnamed or (0, 0)
             in_use = holder.leases.get(lease_id) or next(iter(holder.leases.values()))
             where = in_use.lease.where
             found[learner_id] = (min(max(position, where.start), where.stop), where.stop)
@@ -439,5 +494,5 @@ class DataLeases:
 
 
 def _new_source(source: DataSource) -> SourceLeases:
-    data = DataRecord(length=source.length)
-    return SourceLeases(SourceRecord(name=source.name, seed=source.seed, data=data))
+    data = DataRecord(length=source.length if source.name == UNNAMED else 0)
+    return SourceLeases(SourceRecord(source=source, data=data))

@@ -6,16 +6,30 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
-from decoupled_diloco.values.data_sources import UNNAMED, LeasePlaces
+from decoupled_diloco.values.data_sources import UNNAMED
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.coverage import Coverage
 from synchronizer_server.core.data.records import MarkRecord
 
 _MAX_MARKS: Final = 4096
-_MAX_PLACES: Final = 1 << 18
+_MAX_PACKED_BYTES: Final = 1 << 23
 _MAX_STORED_MARKS: Final = 32
+
+
+class Places(NamedTuple):
+    """The lease in use and the first untrained position in it, in each source that has one."""
+
+    unnamed: tuple[int, int] | None = None
+    named: PackedPlaces | None = None
+
+    def find(self, name: str) -> tuple[int, int] | None:
+        """Returns the place in a source."""
+        if name == UNNAMED:
+            return self.unnamed
+        return None if self.named is None else self.named.find(name)
 
 
 @dataclass(slots=True)
@@ -28,26 +42,27 @@ class Marks:
     """
 
     incarnation: Incarnation
-    unsettled: list[tuple[int, LeasePlaces]] = field(default_factory=list)
+    unsettled: list[tuple[int, Places]] = field(default_factory=list)
 
     @property
-    def newest(self) -> LeasePlaces:
+    def newest(self) -> Places:
         """The places of the last unsettled mark; empty without one."""
-        return self.unsettled[-1][1] if self.unsettled else {}
+        return self.unsettled[-1][1] if self.unsettled else Places()
 
     def is_new(self, local_step: int) -> bool:
         """Whether a step comes after all marks."""
         return not self.unsettled or local_step > self.unsettled[-1][0]
 
-    def add(self, local_step: int, places: LeasePlaces) -> None:
+    def add(self, local_step: int, places: Places) -> None:
         """Adds the mark of a new step."""
         marks = self.unsettled
         marks.append((local_step, places))
-        if len(marks) > min(_MAX_MARKS, _MAX_PLACES // len(places)):
+        num_bytes = 0 if places.named is None else len(marks) * len(places.named.packed)
+        if len(marks) > _MAX_MARKS or num_bytes > _MAX_PACKED_BYTES:
             # Dropping a mark only delays merging; it never counts untrained data as merged.
             del marks[1 : len(marks) // 2 : 2]
 
-    def settle(self, coverage: Coverage, num_fragments: int) -> list[tuple[bool, LeasePlaces]]:
+    def settle(self, coverage: Coverage, num_fragments: int) -> list[tuple[bool, Places]]:
         """Removes the marks whose steps can reach no further fragment.
 
         Returns:
@@ -63,16 +78,17 @@ class Marks:
         """Returns the marks with which a later leader settles the same samples as this one.
 
         Of consecutive steps that have reached a fragment, only the last is needed. Beyond the
-        limit, the later leader takes all further steps for one report.
+        limit, the later leader takes all further steps for one report. The newest mark is always
+        there, because a restore that skips data reads from it how far the learner has trained.
         """
         records: list[MarkRecord] = []
         index = step = 0
-        while index < len(self.unsettled) and len(records) < _MAX_STORED_MARKS:
+        while index < len(self.unsettled):
             stop = bisect_right(self.unsettled, coverage.reached_from(step), key=itemgetter(0))
-            has_reached = stop > index
-            index = max(stop, index + 1)
+            is_last = len(records) + 1 == _MAX_STORED_MARKS
+            index = len(self.unsettled) if is_last else max(stop, index + 1)
+            has_reached = stop >= index
             step, places = self.unsettled[index - 1]
-            named = dict(places)
-            lease_id, position = named.pop(UNNAMED, (0, 0))
-            records.append(MarkRecord(step, lease_id, position, has_reached, named))
+            lease_id, position = places.unnamed or (0, 0)
+            records.append(MarkRecord(step, lease_id, position, has_reached, places.named))
         return tuple(records)

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from decoupled_diloco.values.data_sources import DataSource, LeasePlaces
+from decoupled_diloco.values.data_sources import DataSource
 from decoupled_diloco.values.frequent import frequent
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.strict_json import corrupt
 
@@ -75,7 +76,7 @@ class DataLease:
 
 @dataclass(frozen=True, slots=True)
 class SourceClaims:
-    """The leases that a learner claims in one source."""
+    """The leases of one source that a learner claims, or the parts that it gives back."""
 
     source: DataSource
     leases: tuple[DataLease, ...]
@@ -121,14 +122,14 @@ class MarkRecord:
         lease_id: the lease in use of the unnamed source.
         position: the first untrained position in it.
         has_reached: whether every step since the mark before has reached a fragment.
-        named: the places in the named sources.
+        named: the places in the named sources, if it has any.
     """
 
     local_step: int
     lease_id: int
     position: int
     has_reached: bool
-    named: LeasePlaces = field(default_factory=dict)
+    named: PackedPlaces | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,25 +186,6 @@ class DataRecord:
         """Returns the state in which the first ``num_issued`` samples are done and none is open."""
         epoch, position = divmod(num_issued, self.length) if self.length else (0, num_issued)
         return replace(self, epoch=epoch, position=position, num_merged=num_issued, returned=())
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SourceRecord:
-    """Everything that a round record stores about one source.
-
-    Attributes:
-        name, seed: see `DataSource`.
-        data: its free and merged samples.
-        leases: its leases that are not merged.
-        trained: ranges that were returned after a learner had trained them, and are not merged
-            since, in order. A restore that skips data needs them.
-    """
-
-    name: str
-    seed: str = ""
-    data: DataRecord
-    leases: tuple[LeaseRecord, ...] = ()
-    trained: tuple[DataRange, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

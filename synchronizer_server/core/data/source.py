@@ -1,12 +1,18 @@
-"""The leases of one data source. Each of its samples is free, on lease or merged."""
+"""The leases of one data source. Each of its samples is free, on lease or merged.
+
+A lease of the unnamed source ends with its epoch. A named source numbers its positions through all
+epochs instead, like endless data, so one lease can fill a large batch from a small source.
+"""
 
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from decoupled_diloco.values.data_sources import UNNAMED, DataSource
+from decoupled_diloco.values.packed_places import PackedPlaces
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core.data.free_ranges import FreeRanges, overlapping
 from synchronizer_server.core.data.holders import Holder, OpenLease
@@ -18,8 +24,8 @@ from synchronizer_server.core.data.records import (
     LeaseRecord,
     NamedSetAside,
     SetAside,
-    SourceRecord,
 )
+from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.data.suspects import Suspects
 
 MAX_CLAIM_AHEAD: Final = 4096
@@ -35,15 +41,15 @@ class SourceLeases:
         record: the state to resume from.
 
     Attributes:
-        name, length, seed: see `DataSource`.
+        source: its name, length and seed.
         holders: by learner id.
     """
 
     def __init__(self, record: SourceRecord) -> None:
         data = record.data
-        self.name = record.name
-        self.length = data.length
-        self.seed = record.seed
+        self.source = record.source
+        self._record: SourceRecord | None = None  # None whenever the state has changed
+        self._epoch_length = data.length
         self._free = FreeRanges(
             data.length, epoch=data.epoch, position=data.position, returned=data.returned
         )
@@ -63,6 +69,12 @@ class SourceLeases:
             )
 
     # -- handing out -----------------------------------------------------------------------------
+
+    def record_seed(self, declared: DataSource) -> None:
+        """Keeps the first seed that is declared for data of this length."""
+        if declared.length == self.source.length and not self.source.seed:
+            self.source = declared
+            self._record = None
 
     def grant(self, holder: Holder, length: int, *, is_fresh: bool) -> DataLease:
         """Leases the next range of at most ``length`` samples, or else the next fresh one."""
@@ -84,6 +96,7 @@ class SourceLeases:
     def _open(self, holder: Holder, lease: DataLease) -> None:
         holder.leases[lease.lease_id] = OpenLease(lease=lease, merged_to=lease.where.start)
         self._next_lease_id = max(self._next_lease_id, lease.lease_id + 1)
+        self._record = None
 
     def holder_for(self, learner_id: str, incarnation: Incarnation) -> Holder:
         """Returns the holder of an incarnation, which it adds if necessary."""
@@ -111,7 +124,10 @@ class SourceLeases:
     def settle(self, learner_id: str, place: Sequence[int], *, is_merged: bool) -> list[DataRange]:
         """Merges or frees a learner's samples before a place. Returns the merged ranges."""
         holder = self.holders.get(learner_id)
-        if holder is None or not (ranges := list(holder.advance_to(*place))):
+        if holder is None or place[0] >= self._next_lease_id:
+            return []
+        holder.move_to(place[0])
+        if not (ranges := list(holder.advance_to(*place))):
             return []
         if not is_merged:
             self._free_trained(ranges)
@@ -126,9 +142,14 @@ class SourceLeases:
             return []
         bad = [x for suspect in self._suspects.bad for x in self._free.common(suspect)]
         self.skip(bad)
-        if self.name == UNNAMED:
+        if self.source.name == UNNAMED:
             return [SetAside(x.epoch, x.start, x.stop) for x in bad]
-        return [NamedSetAside(x.epoch, x.start, x.stop, self.name) for x in bad]
+        return [self._locate(x) for x in bad]
+
+    def _locate(self, bad: DataRange) -> NamedSetAside:
+        """Counts a named source's range from the start of its epoch, as the script does."""
+        epoch, start = divmod(bad.start, self.source.length)
+        return NamedSetAside(epoch, start, start + bad.num_samples, self.source.name)
 
     def skip(self, ranges: Iterable[DataRange]) -> None:
         """Counts the free parts of some ranges as merged, so that their epoch leaves them out."""
@@ -138,6 +159,7 @@ class SourceLeases:
                 self._count_as_merged([free])
 
     def _count_as_merged(self, ranges: Iterable[DataRange]) -> None:
+        self._record = None
         for done in ranges:
             self._num_merged += done.num_samples
             if self._suspects.ranges:
@@ -157,6 +179,11 @@ class SourceLeases:
         trained = [] if place is None else list(holder.advance_to(*place))
         return self._free_trained(trained) + self._return(holder, list(holder.leases))
 
+    def take_back(self, learner_id: str, ends: Iterable[DataLease]) -> None:
+        """Frees the ends of some of a learner's leases. A repeated call changes nothing."""
+        if (holder := self.holders.get(learner_id)) is not None:
+            self._set_free(x for end in ends for x in holder.cut(end.lease_id, end.where.start))
+
     def _free_trained(self, ranges: Sequence[DataRange]) -> int:
         for trained in ranges:
             first, last = overlapping(self._trained, trained)
@@ -174,6 +201,7 @@ class SourceLeases:
             self._free.give(returned)
             num_samples += returned.num_samples
         self._num_returned += num_samples
+        self._record = None
         return num_samples
 
     def why_lost(
@@ -184,17 +212,19 @@ class SourceLeases:
         *,
         longest: int,
         has_missed: bool,
+        may_be_cut: bool,
     ) -> str | None:
         """Does the part of `DataLeases.why_lost` that concerns this source.
 
-        ``longest`` bounds the samples of a claimed lease that no record lists; 0 allows none.
+        ``longest`` bounds the samples of a claimed lease that no record lists; 0 allows none. With
+        ``may_be_cut``, the learner may have given back the end of a lease.
         """
         own = self.holders.get(learner_id)
         own_leases = own.leases if own is not None and own.incarnation <= previous else {}
         others = self._rests_of_others(learner_id, previous)
         for claim in claims if has_missed else _unsettled(claims, own_leases):
             known = own_leases.get(claim.lease_id)
-            if known is not None and known.lease.where != claim.where:
+            if known is not None and not _fits(claim.where, known.lease.where, may_be_cut):
                 return f"lease {claim.lease_id} covers a different range"
             if known is None:
                 why = self._why_not(others, claim, longest, has_missed)
@@ -228,26 +258,36 @@ class SourceLeases:
         if not free:
             return None
         ahead = claim.lease_id - self._next_lease_id
-        longest = min(longest, self.length) if self.length else longest
-        is_within = claim.where.stop <= self.length if self.length else not claim.where.epoch
+        longest = min(longest, self._epoch_length) if self._epoch_length else longest
+        is_within = (
+            claim.where.stop <= self._epoch_length if self._epoch_length else not claim.where.epoch
+        )
         is_near = ahead < MAX_CLAIM_AHEAD and claim.where.num_samples <= longest and is_within
         is_near = is_near and self._free.ahead(claim.where) <= MAX_CLAIM_AHEAD * longest
         if is_near and len(free) == 1:
             return None
         return f"lease {claim.lease_id} is not known here"
 
-    def joined(
+    def _free_gaps(self, holder: Holder, claims: Sequence[DataLease], oldest: int) -> int:
+        """Frees what the claims omit from a lease id on. The news of its return was lost."""
+        stops = {x.lease_id: x.where.stop for x in claims}
+        lease_ids = [x for x in holder.leases if x >= oldest]
+        return self._set_free(gap for x in lease_ids for gap in holder.cut(x, stops.get(x, 0)))
+
+    def hand_over(
         self,
         learner_id: str,
-        incarnation: Incarnation,
-        previous: Incarnation | None,
         claims: Sequence[DataLease],
+        *,
+        previous: Incarnation | None,
+        to: Incarnation,
+        may_be_cut: bool,
     ) -> int:
-        """Does the part of `DataLeases.joined` that concerns this source."""
+        """Moves the claimed leases to a new incarnation. Returns the samples of the others."""
         before = self.holders.pop(learner_id, None)
         newest = max((x.lease_id for x in claims), default=0)
         num_returned = 0
-        holder = Holder(incarnation=incarnation, in_use=newest)
+        holder = Holder(incarnation=to, in_use=newest)
         if before is not None:
             # From an incarnation older than `previous`, keep only the leases that are claimed.
             claimed = {x.lease_id for x in claims} if previous is not None else set()
@@ -259,6 +299,8 @@ class SourceLeases:
             if kept or is_older:
                 claims = _unsettled(claims, before.leases)
             num_returned = self._return(before, lost)
+            if may_be_cut:
+                num_returned += self._free_gaps(before, claims, min(claimed, default=0))
             holder.leases = before.leases
         for claim in sorted(claims, key=lambda x: x.lease_id):
             if claim.lease_id in holder.leases:
@@ -282,9 +324,9 @@ class SourceLeases:
         return self._free.common(wanted)
 
     @property
-    def source(self) -> DataSource:
-        """The name, length and seed."""
-        return DataSource(self.name, self.length, self.seed)
+    def has_suspects(self) -> bool:
+        """Whether scripts have failed on samples that are not merged yet."""
+        return bool(self._suspects.ranges)
 
     @property
     def trained(self) -> tuple[DataRange, ...]:
@@ -293,17 +335,19 @@ class SourceLeases:
 
     @property
     def record(self) -> SourceRecord:
-        """The whole state, for a round record."""
-        return SourceRecord(
-            name=self.name, seed=self.seed, data=self.data, leases=self.leases, trained=self.trained
-        )
+        """The whole state, for a round record. It is the same object until the state changes."""
+        if self._record is None:
+            self._record = SourceRecord(
+                source=self.source, data=self.data, leases=self.leases, trained=self.trained
+            )
+        return self._record
 
     @property
     def data(self) -> DataRecord:
         """The state of the data, for a round record."""
         epoch, position = self._free.fresh
         return DataRecord(
-            length=self.length,
+            length=self._epoch_length,
             epoch=epoch,
             position=position,
             next_lease_id=self._next_lease_id,
@@ -329,19 +373,31 @@ class SourceLeases:
             for x in holder.leases.values()
         )
 
-    @property
-    def totals(self) -> DataTotals:
-        """The totals, in samples."""
+    def count_totals(self, merged_to: Mapping[str, PackedPlaces]) -> DataTotals:
+        """Returns the totals, as if each learner's leases were merged up to its given places."""
         epoch, position = self._free.fresh
-        holders = self.holders.values()
+        issued = epoch * self._epoch_length + position
+        free = sum(x.num_samples for x in self._free.returned)
+        merged = self._num_merged
+        for learner_id, places in merged_to.items():
+            place = places.find(self.source.name)
+            if place and learner_id in self.holders and place[0] < self._next_lease_id:
+                merged += self.holders[learner_id].count_before(*place)
+        leases = (x for holder in self.holders.values() for x in holder.leases.values())
+        num_open = sum(x.lease.where.stop - x.merged_to for x in leases)
         return DataTotals(
-            length=self.length,
-            issued=epoch * self.length + position,
-            merged=self._num_merged,
-            leased=sum(x.rest.num_samples for h in holders for x in h.leases.values()),
-            free=sum(x.num_samples for x in self._free.returned),
+            length=self.source.length,
+            issued=issued,
+            merged=merged,
+            leased=num_open - (merged - self._num_merged),
+            free=free,
             returned=self._num_returned,
         )
+
+
+def _fits(claimed: DataRange, known: DataRange, may_be_cut: bool) -> bool:
+    is_cut = may_be_cut and claimed.stop < known.stop
+    return claimed == (replace(known, stop=claimed.stop) if is_cut else known)
 
 
 def _unsettled(claims: Sequence[DataLease], open_ids: Iterable[int]) -> list[DataLease]:

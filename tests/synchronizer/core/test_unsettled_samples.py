@@ -12,7 +12,7 @@ from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.values.versions import Incarnation
 from synchronizer_server.core import events as ev
 from synchronizer_server.core.coverage import Coverage
-from synchronizer_server.core.data.marks import Marks
+from synchronizer_server.core.data.marks import Marks, Places
 from synchronizer_server.core.data.records import DataLease, DataRange, WentBack
 from synchronizer_server.core.records import RoundRecord
 from synchronizer_server.stats.totals import restored_from
@@ -102,8 +102,16 @@ def test_stored_marks_give_each_report_its_own_fate(pushes, stride):
     coverage, steps = Coverage(), range(stride, 33, stride)
     for start, length in pushes:
         coverage.on_merged(0, start, start + length)
-    records = Marks(ONE, [(x, {"": (1, x)}) for x in steps]).to_records(coverage)
+    records = Marks(ONE, [(x, Places((1, x))) for x in steps]).to_records(coverage)
     for step in steps:
         record = next(x for x in records if x.local_step >= step)
         assert record.has_reached == coverage.settle(step)
         assert record.has_reached or record.local_step == step
+
+
+def test_the_newest_mark_is_stored_even_after_a_long_gap():
+    """A restore must skip the samples of the merged steps that follow the gap."""
+    coverage = Coverage()
+    coverage.on_merged(0, 50, 60)
+    records = Marks(ONE, [(x, Places((1, x))) for x in range(1, 61)]).to_records(coverage)
+    assert (len(records), records[-1].position, records[-1].has_reached) == (32, 60, False)

@@ -6,32 +6,40 @@ from pathlib import Path
 
 import pytest
 
-from synchronizer_server.core.data.records import DataRange, MarkRecord, SourceRecord
+from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.packed_places import PackedPlaces
+from synchronizer_server.core.data.records import DataRange, DataRecord, MarkRecord
+from synchronizer_server.core.data.source_record import SourceRecord
 from synchronizer_server.core.extensions import Extensions
 from synchronizer_server.core.records import AccountRecord, RoundRecord
+from synchronizer_server.core.restored_data import count_merged
 from synchronizer_server.stats.totals import restored_from
 from synchronizer_server.tape.inputs import from_json, to_json
 from tests.synchronizer.store.test_records import EXAMPLE, refused
 
 STORED = Path(__file__).with_name("record_of_format_4.json")
-TRAINED = (DataRange(1, 9, 10),)
+TRAINED = (DataRange(0, 29, 30),)
 WEB = SourceRecord(
-    name="web",
-    seed="-3",
-    data=replace(EXAMPLE.data, lost={}, went_back=None),
-    leases=EXAMPLE.leases,
+    source=DataSource("web", 20, "-3"),
+    data=DataRecord(position=31, next_lease_id=5, num_merged=24, returned=(DataRange(0, 29, 31),)),
+    leases=(replace(EXAMPLE.leases[0], epoch=0, start=18, stop=29, merged_to=24),),
     trained=TRAINED,
 )
+PLACES = PackedPlaces.read_json("KLUv/SAUoQAAd2ViCgQAAAAAAAAAGwAAAAAAAAA=", "places")
 EXTENDED = replace(
     EXAMPLE,
-    accounts={"a": AccountRecord(marks=(MarkRecord(5, 4, 6, True, {"web": (4, 7)}),))},
-    extensions=Extensions(seed="42", sources=(WEB,), unknown={"later": '{"x":[1.5,null]}'}),
+    accounts={"a": AccountRecord(marks=(MarkRecord(5, 4, 6, True, PLACES),))},
+    extensions=Extensions(
+        seed="42", sources=(WEB,), merged_to={"a": PLACES}, unknown={"later": '{"x":[1.5,null]}'}
+    ),
 )
 
 
 def test_the_stored_record_is_read_whole_and_written_alike():
     assert RoundRecord.from_json(STORED.read_text()) == EXTENDED
     assert EXTENDED.to_json() == STORED.read_text().strip()
+    assert PLACES.find("web") == (4, 27)
+    assert count_merged(EXTENDED) == EXAMPLE.data.num_merged + 27
     restored = restored_from(EXTENDED, None, 1)
     assert from_json(to_json(restored)) == restored
 
@@ -58,11 +66,27 @@ def test_a_run_keeps_format_3_until_it_has_a_named_source():
         {"trained": [[1, 5, 2]]},
         {"trained": [[1]]},
         {"leases": {"a": [[1, 2]]}},
+        {"leases": {"a": []}},
         {"extra": 1},
     ],
     ids=str,
 )
 def test_a_damaged_source_is_refused(damage):
     stored = EXTENDED.to_dict()
-    stored["extensions"]["sources"][0] |= damage
+    texts = stored["extensions"]["sources"]
+    keys = "name", "length", "seed", "counts", "returned", "trained", "leases"
+    fields = dict(zip(keys, json.loads(texts[0]), strict=True)) | damage
+    texts[0] = json.dumps(list(fields.values()))
     refused(json.dumps(stored), "record.extensions")
+
+
+@pytest.mark.parametrize("places", ["", "?", "AAAA", 7, PLACES.write_json()[:-8]])
+def test_damaged_places_are_refused(places):
+    stored = EXTENDED.to_dict()
+    stored["extensions"]["merged_to"]["a"] = places
+    refused(json.dumps(stored), "record.extensions.merged_to.a")
+
+
+def test_a_standby_checks_an_unchanged_source_only_once():
+    first, second = (RoundRecord.from_json(STORED.read_text()) for _ in range(2))
+    assert first.extensions.sources[0] is second.extensions.sources[0]

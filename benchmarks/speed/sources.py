@@ -1,0 +1,179 @@
+"""The CPU time that leased data adds to a round, with one data set and with up to 1,000 sources."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Final
+
+import click
+
+from benchmarks.harness.output import publish
+from benchmarks.speed.measuring import bars
+from decoupled_diloco.settings import RunSettings
+from decoupled_diloco.storage.store_format import seal
+from decoupled_diloco.v1 import synchronizer_pb2 as pb
+from decoupled_diloco.values.versions import DIGEST_BYTES, Incarnation, Version
+from diloco_fleet.report.text import markdown_table
+from learner_client.data.leased_data import LeasedData
+from learner_client.data.leases import Lease
+from learner_client.data.mixture import Mixture
+from learner_client.sync.lease_messages import places_to
+from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.records import AccountRecord, RoundRecord
+from synchronizer_server.core.synchronizer import SynchronizerCore
+from synchronizer_server.rpc.convert import places_from
+from synchronizer_server.stats.totals import make_record
+
+BATCH: Final = 512
+LENGTH: Final = 2 * 10**9
+NUM_SOURCES: Final = (0, 10, 1000)
+WARM_UP_SYNCS: Final = 10
+MOST_RATIO: Final = 1.05
+SETTINGS: Final = RunSettings.from_recipe(data_mode="leases")
+FIRST: Final = Incarnation(1, 1)
+
+
+@dataclass
+class RoundCost:
+    """The CPU seconds of one round with its reports and grants, and the size of its record."""
+
+    leader_s: float = 0.0
+    standby_s: float = 0.0
+    num_bytes: int = 0
+
+
+class LeasingFleet:
+    """The leases of a leader, a standby and some learners, without tensors, disks or a network.
+
+    Source i has 1 / i of the first one's length and weight. Without any, the data has no name.
+    """
+
+    def __init__(self, num_sources: int, num_learners: int) -> None:
+        lengths = {f"corpus/part-{i}": LENGTH // i for i in range(1, num_sources + 1)}
+        self._mixture = Mixture(lengths) if lengths else None
+        self._leases = DataLeases(length=LENGTH, lease_length=SETTINGS.data_lease_length)
+        self._learners = {f"site-{i}": _make_data() for i in range(num_learners)}
+        self._coverage = {name: Coverage() for name in self._learners}
+        self._step = 0
+        self._num_requests = 0
+        self._cost = RoundCost()
+        self._at_standby = make_record(
+            SynchronizerCore(SETTINGS, term=1).state,
+            global_step=0,
+            versions=(Version(term=1, global_step=0, digest=bytes(DIGEST_BYTES)),),
+            fingerprint="",
+        )
+
+    def run_round(self) -> RoundCost:
+        """Lets each learner take a step, and commits the pushes of ``overlap`` steps ago."""
+        self._step += 1
+        cost = self._cost = RoundCost()
+        for name, data in self._learners.items():
+            self._train(name, data)
+            pushed = max(self._step - SETTINGS.overlap, 0)
+            self._coverage[name].on_merged(self._step % SETTINGS.num_fragments, 0, pushed)
+        with self._at_leader():
+            record = self._commit()
+            cost.num_bytes = len(seal(record.to_dict()))
+            text = record.to_json()
+        began = time.process_time()
+        self._at_standby = RoundRecord.from_json(text)
+        seal(self._at_standby.to_dict())
+        cost.standby_s = time.process_time() - began
+        return cost
+
+    @contextlib.contextmanager
+    def _at_leader(self) -> Iterator[None]:
+        began = time.process_time()
+        yield
+        self._cost.leader_s += time.process_time() - began
+
+    def _train(self, name: str, data: LeasedData) -> None:
+        while data.take(BATCH, length=LENGTH, mixture=self._mixture) is None:
+            self._grant(name, data)
+        progress = data.trained()
+        report = pb.InnerStep(data_places=places_to(progress.named))
+        with self._at_leader():
+            self._leases.reported(
+                name,
+                FIRST,
+                local_step=self._step,
+                lease_id=progress.lease_id,
+                position=progress.position,
+                named=places_from(report),
+            )
+        self._grant(name, data)
+
+    def _grant(self, name: str, data: LeasedData) -> None:
+        while wishes := data.list_wishes():
+            self._num_requests += 1
+            data.on_requested()
+            for source, size in wishes.items():
+                with self._at_leader():
+                    self._leases.declare(source)
+                    got = self._leases.grant(
+                        name, FIRST, str(self._num_requests), source.name, size
+                    )
+                assert got is not None, "a learner stays below the leader's limits"
+                at = got.where
+                lease = Lease(lease_id=got.lease_id, epoch=at.epoch, start=at.start, stop=at.stop)
+                data.on_granted({source: [lease]})
+
+    def _commit(self) -> RoundRecord:
+        leases = self._leases
+        leases.settle(self._coverage.__getitem__, SETTINGS.num_fragments)
+        return replace(
+            self._at_standby,
+            data=leases.record,
+            leases=leases.leases,
+            extensions=leases.extend(self._at_standby.extensions),
+            accounts={
+                name: AccountRecord(marks=leases.mark_records(name, coverage))
+                for name, coverage in self._coverage.items()
+            },
+        )
+
+
+def _make_data() -> LeasedData:
+    data = LeasedData(is_over=lambda: False, failure=lambda: None, on_wait=lambda _: None)
+    data.begin(SETTINGS, sources=())
+    return data
+
+
+@click.command(help=__doc__)
+@click.option("--learners", type=click.IntRange(1), default=4, help="Number of learners.")
+@click.option("--syncs", type=click.IntRange(1), default=40, help="Syncs of each measurement.")
+def main(learners: int, syncs: int) -> None:
+    """Measures and publishes."""
+    num_early = WARM_UP_SYNCS * SETTINGS.num_fragments
+    means = {}
+    for num_sources in NUM_SOURCES:
+        fleet = LeasingFleet(num_sources, learners)
+        costs = [fleet.run_round() for _ in range(num_early + syncs * SETTINGS.num_fragments)]
+        early = costs[:num_early]
+        later = costs[num_early:]
+        means[f"{num_sources:,} sources" if num_sources else "one data set"] = {
+            "leader, ms": statistics.fmean(1e3 * x.leader_s for x in later),
+            "standby, ms": statistics.fmean(1e3 * x.standby_s for x in later),
+            "record, kB": statistics.fmean(x.num_bytes / 1e3 for x in later),
+            "both at first, ms": statistics.fmean(1e3 * (x.leader_s + x.standby_s) for x in early),
+        }
+    rows = [[name, *(f"{x:.1f}" for x in own.values())] for name, own in means.items()]
+    markdown = (
+        f"CPU time per round with {learners} learners and batches of {BATCH}: the mean of {syncs} "
+        f"syncs, and in the last column that of the {WARM_UP_SYNCS} before them.\n\n"
+    ) + markdown_table(["", *means["one data set"]], rows)
+    both = {name: own["leader, ms"] + own["standby, ms"] for name, own in means.items()}
+    figure = bars("CPU ms per round, leader and standby", {k: [x] for k, x in both.items()})
+    publish("sources", means, markdown, figure, kind="bench")
+    if max(both.values()) > MOST_RATIO * both["one data set"]:
+        raise click.ClickException(f"sources take more than {MOST_RATIO} of one data set's time")
+
+
+if __name__ == "__main__":
+    main()

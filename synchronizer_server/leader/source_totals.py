@@ -1,0 +1,54 @@
+"""The samples that the run has taken from each named source, for the status and the report."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Final
+
+import zstandard
+
+from decoupled_diloco.values.counts import MAX_COUNT
+from decoupled_diloco.values.data_sources import MAX_SOURCES, DataSource
+from synchronizer_server.core.data.records import DataTotals
+from synchronizer_server.core.state import CoreState
+from synchronizer_server.store.positions import Positions
+
+_MAX_NOTE_BYTES: Final = 1 << 19
+
+
+def count_by_source(state: CoreState, positions: Positions) -> dict[str, DataTotals]:
+    """Returns the totals by name; empty if the run has no named source.
+
+    Fixed shards keep no account of samples, so all before their positions count as merged.
+    """
+    if state.data is not None:
+        return state.data.totals_by_source() if state.data.has_named else {}
+    lengths: dict[str, int] = {}
+    counts: Counter[str] = Counter()
+    for position in positions.shards.values():
+        for source, count in _read_counts(position.places, state.settings.num_learners).items():
+            lengths.setdefault(source.name, source.length)
+            counts[source.name] = min(counts[source.name] + count, MAX_COUNT)
+    return {
+        name: DataTotals(length=lengths[name], issued=x, merged=x, leased=0, free=0, returned=0)
+        for name, x in sorted(counts.items())[:MAX_SOURCES]
+    }
+
+
+def _read_counts(places: bytes, num_learners: int) -> dict[DataSource, int]:
+    """Returns a shard's samples by source; empty if its learner writes another form.
+
+    The places are a JSON list with one text per rank. All ranks blend alike, so the first one's
+    counts are multiplied by the number of batches that the island trains side by side.
+    """
+    try:
+        text = zstandard.ZstdDecompressor().stream_reader(places).read(_MAX_NOTE_BYTES).decode()
+        note, _ = json.JSONDecoder().raw_decode(text, len("["))
+        return {
+            source: max(int(num_samples) * int(num_shares) // num_learners, 0)
+            for label, _, num_shares, num_samples, _ in json.loads(note)["sources"]
+            if (source := DataSource.from_label(label)) is not None
+        }
+    except (zstandard.ZstdError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        return {}

@@ -1,0 +1,103 @@
+"""A round leaves named sources untouched, and they catch up before anything depends on them."""
+
+import pytest
+import zstandard
+
+from decoupled_diloco.values.data_sources import DataSource
+from decoupled_diloco.values.packed_places import PackedPlaces
+from synchronizer_server.core.coverage import Coverage
+from synchronizer_server.core.data.leases import DataLeases
+from synchronizer_server.core.data.records import DataLease, DataRange, NamedSetAside, SourceClaims
+from synchronizer_server.core.extensions import Extensions
+from tests.support.core.leases_kit import ONE, TWO
+
+WEB = DataSource("web", 8)
+CODE = DataSource("code", 1000)
+
+
+@pytest.fixture
+def leases():
+    """Learner a holds three leases of ten samples in each source."""
+    leases = DataLeases(length=0, lease_length=1)
+    for source in (WEB, CODE):
+        leases.declare(source)
+        for request in "123":
+            leases.grant("a", ONE, request, source.name, 10)
+    return leases
+
+
+def commit(leases, step, place, *, is_merged=True):
+    named = PackedPlaces.pack({"web": place, "code": place, "unknown": place})
+    leases.reported("a", ONE, local_step=step, lease_id=0, position=0, named=named)
+    coverage = Coverage(step - 1)
+    coverage.on_merged(0, step - is_merged, step)
+    return leases.settle(lambda _: coverage, 1)
+
+
+def count(leases):
+    """Returns the merged, leased and free samples of web, on which a later leader must agree."""
+    stored = Extensions.read_json(leases.extend(Extensions()).write_json(), "extensions")
+    totals = leases.totals_by_source()
+    assert DataLeases(length=0, lease_length=1, extensions=stored).totals_by_source() == totals
+    return totals["web"].merged, totals["web"].leased, totals["web"].free
+
+
+def of_web(*rows):
+    own = (DataLease(lease_id=i, where=DataRange(0, start, stop)) for i, start, stop in rows)
+    return [SourceClaims(WEB, tuple(own))]
+
+
+def test_a_record_renews_only_the_sources_with_a_new_lease(leases):
+    web, code = leases.extend(Extensions()).sources
+    commit(leases, 1, (2, 14))
+    assert count(leases) == (14, 16, 0)
+    leases.grant("b", ONE, "1", "web", 5)
+    assert count(leases) == (14, 21, 0)
+    new_web, new_code = leases.extend(Extensions()).sources
+    assert new_web != web
+    assert new_code is code
+
+
+def test_discarded_steps_and_a_death_return_only_the_unmerged_samples(leases):
+    commit(leases, 1, (1, 4))
+    commit(leases, 2, (2, 11), is_merged=False)
+    commit(leases, 3, (2, 13))
+    assert count(leases) == (6, 17, 7)
+    leases.give_back("a", ONE)
+    assert count(leases) == (6, 0, 24)
+
+
+def test_a_place_in_a_lease_that_was_never_granted_merges_nothing(leases):
+    commit(leases, 1, (99, 0))
+    assert count(leases) == (0, 30, 0)
+
+
+def test_a_late_copy_of_a_return_does_not_free_the_next_lease(leases):
+    ends = of_web((2, 15, 20), (3, 20, 30))
+    leases.take_back("a", ONE, ends)
+    assert leases.grant("a", ONE, "4", "web", 8).where == DataRange(0, 15, 23)
+    leases.take_back("a", ONE, ends)
+    assert count(leases) == (0, 23, 7)
+
+
+def test_a_join_makes_up_for_a_return_that_no_record_has(leases):
+    claims = of_web((1, 0, 10), (2, 10, 15), (4, 15, 23))
+    assert leases.why_lost("a", ONE, ONE, (), may_claim=True, sources=claims) is None
+    leases.joined("a", TWO, ONE, (), sources=claims)
+    assert count(leases) == (0, 23, 7)
+
+
+def test_a_bad_record_is_named_by_its_epoch_and_position(leases):
+    for num_steps in (10, 200, 3000):
+        leases.failed("a", ONE, [DataRange(0, 19, 20)], num_steps, "web")
+    leases.give_back("a", ONE)
+    assert commit(leases, 1, (1, 0)) == (NamedSetAside(2, 3, 4, "web"),)
+    assert count(leases) == (1, 0, 29)
+
+
+@pytest.mark.parametrize(
+    "plain", [b"a\n", b"a a\n" + bytes(32), b"\xff\n" + bytes(16), bytes(1 << 20)], ids=len
+)
+def test_invalid_places_are_refused(plain):
+    with pytest.raises(ValueError):
+        PackedPlaces.read(zstandard.compress(plain))
