@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import astuple, replace
+from dataclasses import replace
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -35,6 +35,8 @@ from learner_client.data.position import DataPosition
 from learner_client.island.parameters import IslandParameters
 from learner_client.island.registry import IslandRegistry
 from learner_client.island.replicas import ReplicaCheck
+from learner_client.island.rpc.calls import Call
+from learner_client.island.rpc.commands import Commands
 from learner_client.island.rpc.frames import frame_of, value_of
 from learner_client.island.rpc.handle_table import HandleTable
 from learner_client.island.rpc.ranks import Ranks
@@ -111,9 +113,8 @@ class SimulatedIsland:
         self, ranks: Ranks, model: nn.Module, optimizer: torch.optim.Optimizer
     ) -> Iterator[str]:
         with contextlib.closing(registry_of(ranks, model, optimizer)) as registry:
-            plan = registry._calls.jobs["plan"]
             for fragment in self._layout.fragments:
-                plan(None, fragment.index, list(map(astuple, fragment.pieces)))
+                registry._exchange.plan(Call((), _nothing), fragment.index, fragment.pieces)
             yield "start"
             main: list[TrainingState] = []
             merged = [x.name for x in self._layout.tensors]
@@ -196,7 +197,7 @@ def registry_of(
 ) -> IslandRegistry:
     """Returns a rank's registry, with no background channel. ``options`` describe the model."""
     calls: Any = SimpleNamespace(rank=ranks.rank, world_size=ranks.world_size, held=HandleTable())
-    vars(calls).update(jobs={}, transfers={}, in_order=contextlib.nullcontext, run=_nothing)
+    vars(calls).update(jobs=Commands(num_local=1), in_order=contextlib.nullcontext, run=_nothing)
     calls.machines = [rank // _RANKS_PER_MACHINE for rank in range(ranks.world_size)]
     parameters = IslandParameters(ranks, calls, model, optimizers=[optimizer], **options)
     ReplicaCheck(parameters, (), log_warning)  # By default, an island pays for it too.
@@ -224,7 +225,7 @@ class _Ranks(Ranks):
     def __init__(self, rank: int, world_size: int, carry: Callable[[str, bytes], Any]) -> None:
         self.rank = rank
         self.world_size = world_size
-        self.orders = {}
+        self.orders = Commands(has_reply=False)
         self._carry = carry
         self._lock = threading.Lock()
         self._star: Any = SimpleNamespace(

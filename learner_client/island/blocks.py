@@ -165,7 +165,8 @@ class Vector:
             if number == _MAX_COMPARISONS:
                 return ranges
             held[span, rank] += num_elements
-        free, owners = {x.shard for x in ranges}, dict[Range, int]()
+        free = {x.shard for x in ranges}
+        owners = dict[Range, int]()
         for span, rank in sorted(held, key=lambda x: (-held[x], x[0].start, x[1])):
             if rank in free and span not in owners:
                 owners[span] = rank
@@ -225,7 +226,8 @@ class Vector:
         """Yields the range, the rank and the number of elements of each block of a source."""
         for span in ranges:
             for i in self._runs_within(span.start, span.stop):
-                run, at = self._runs[i], self.starts[i]
+                run = self._runs[i]
+                at = self.starts[i]
                 sharding = run.placement.sharding
                 for cut in _cuts(run, span.start - at, span.stop - at):
                     for box in sharding.meeting(cut):
@@ -251,7 +253,8 @@ class Vector:
             return
         starts, stops, _ = zip(*spans, strict=True)
         for i in self._runs_within(starts[0], stops[-1]):
-            run, at = self._runs[i], self.starts[i]
+            run = self._runs[i]
+            at = self.starts[i]
             sharding = run.placement.sharding
             for shard in sharding.by_rank.get(rank, ()):
                 if (box := intersection(shard.box, run.box)) is None:

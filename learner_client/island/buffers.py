@@ -33,36 +33,36 @@ class IslandBuffers(ModuleBuffers):
         self._remote_sizes = {
             name: by_rank[rank][name] for name, rank in self._owners.items() if rank != ROOT_RANK
         }
-        ranks.orders["buffers"] = lambda num_bytes: self._broadcast(bytearray(num_bytes))
-        ranks.orders["copy buffers"] = self._start_own_copy
-        ranks.orders["gather buffers"] = lambda: self._gather(ModuleBuffers._finish_copy(self))
+        ranks.orders.add(self._receive, self._start_own_copy, self._send_own_copy)
 
     def write(self, tensors: Mapping[str, torch.Tensor]) -> None:
         """Overwrites the buffers on all ranks that hold them."""
         payload = bytearray(safetensors.torch.save(dict(tensors)))
-        with self._ranks.order("buffers", len(payload)):
+        with self._ranks.order(self._receive, len(payload)):
             self._broadcast(payload)
 
     def _sizes(self) -> dict[str, int | None]:
         return super()._sizes() | self._remote_sizes
 
     def _start_copy(self, names: Collection[str]) -> None:
-        if not self._remote_sizes:
-            self._start_own_copy(names)
-            return
-        with self._ranks.order("copy buffers", list(names)):
-            self._start_own_copy(names)
+        if self._remote_sizes:
+            self._ranks.run(self._start_own_copy, list(names))
+        else:
+            self._start_own_copy(list(names))
 
-    def _start_own_copy(self, names: Collection[str]) -> None:
+    def _start_own_copy(self, names: list[str]) -> None:
         rank = self._ranks.rank
         super()._start_copy([name for name in names if self._owners.get(name, ROOT_RANK) == rank])
 
     def _finish_copy(self) -> dict[str, torch.Tensor]:
         copies = super()._finish_copy()
         if self._remote_sizes:
-            with self._ranks.order("gather buffers"):
+            with self._ranks.order(self._send_own_copy):
                 copies |= self._gather({})
         return copies
+
+    def _send_own_copy(self) -> None:
+        self._gather(super()._finish_copy())
 
     def _gather(self, own: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Sends buffers from their owners to rank 0, and returns them there."""
@@ -78,6 +78,9 @@ class IslandBuffers(ModuleBuffers):
                     dist.recv(_bytes(received := bytearray(num_bytes)), rank, ranks.group)
                     copies |= safetensors.torch.load(bytes(received))
         return copies
+
+    def _receive(self, num_bytes: int) -> None:
+        self._broadcast(bytearray(num_bytes))
 
     def _broadcast(self, payload: bytearray) -> None:
         with reaching_ranks():

@@ -20,8 +20,16 @@ from learner_client.model.boxes import whole_box
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.sharding import Holders, Sharding
 
-Windows = Sequence[Sequence[int]]
-"""Rows of a rank, and the start and stop of its window in bytes."""
+
+class Window(NamedTuple):
+    """The bytes from ``start`` to before ``stop``, which one rank reads or writes."""
+
+    rank: int
+    start: int
+    stop: int
+
+
+Windows = Sequence[Window]
 
 
 class SpreadTensor(NamedTuple):
@@ -50,7 +58,9 @@ class ByteStream:
     def __init__(
         self, calls: Calls, tensors: Sequence[SpreadTensor], local: Mapping[str, Tensor]
     ) -> None:
-        self._rank, self.tensors, self.local = calls.rank, tensors, local
+        self._rank = calls.rank
+        self.tensors = tensors
+        self.local = local
         self._vector = Vector(_runs_of(tensors), calls.machines)
         self.starts = self._vector.starts
 
@@ -68,7 +78,7 @@ class ByteStream:
         transfers.unpack(routing.writes, self._bytes_of, flat)
 
     def _routing(self, windows: Windows) -> Routing:
-        return self._vector.routing(self._rank, {rank: window for rank, *window in windows})
+        return self._vector.routing(self._rank, {x.rank: (x.start, x.stop) for x in windows})
 
     def _bytes_of(self, name: str) -> Tensor:
         tensor = self.local[name]

@@ -12,10 +12,9 @@ import contextlib
 import hashlib
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from decoupled_diloco.codecs import Payload, get_codec, join_payloads, payload_digest
 from decoupled_diloco.errors import DilocoError
@@ -24,12 +23,11 @@ from decoupled_diloco.v1 import synchronizer_pb2 as pb
 from decoupled_diloco.v1 import types_pb2
 from decoupled_diloco.values.versions import DigestKind, Version, digest_of_slabs
 from learner_client.core.retry import Backoff
-from learner_client.island.connections import Connections, part_payload, to_text
+from learner_client.island.connections import Connections, Membership, part_payload
 from learner_client.island.mover import FragmentMover
 from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Calls
-from learner_client.island.rpc.messages import Message
-from learner_client.island.shares import relayed
+from learner_client.island.shares import PushValues, Shares, UpdateValues, cut_changes
 from learner_client.model.captures import Capture
 from learner_client.model.handles import Handle, PublishedHandle, ResidualHandle
 from learner_client.sync.carrier import Carrier, Encoded, Fetched, PushFormat
@@ -40,6 +38,8 @@ from learner_client.sync.uplink import Upload
 from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _COUNT_S: Final = 3.0
 _MOST_RETRY_S: Final = 60.0
@@ -54,6 +54,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         calls: the island's background channel.
         connections: this rank's connections; None if the other ranks are not to connect.
         mover: moves fragments between the model and the ranks' ranges.
+        shares: the jobs on those ranges.
 
     Attributes:
         are_connected: whether all ranks reach the leader.
@@ -65,14 +66,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         calls: Calls,
         connections: Connections | None,
         mover: FragmentMover,
+        shares: Shares,
     ) -> None:
         self._tensors = tensors
         self._calls = calls
         self._held = calls.held
         self._mover = mover
+        self._shares = shares
         self._connections = connections if calls.world_size > 1 else None
         self.fetches_parts = self._connections is not None
-        self._session: tuple[str, str] | None = None
+        self._member: Membership | None = None
         self._name = self._logged = ""
         self.are_connected = False
         self._probing: asyncio.Task[None] | None = None
@@ -88,10 +91,10 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """See ``Carrier``. Only the join waits to learn whether all ranks reach the leader."""
         if self._connections is None:
             return
-        is_first = self._session is None
+        is_first = self._member is None
         self._connections.own_routes = routes
         await self.aclose()
-        self._session = (leader, to_text(caller))
+        self._member = Membership(leader, caller)
         self._name = caller.watcher_id
         if is_first:
             await self._probe()
@@ -105,16 +108,21 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         if probing is not None:
             await cancel(probing)
 
-    async def transfer(self, name: str, *arguments: object, value: object) -> list[Any]:
-        """Runs one of the `Connections`' transfers on all ranks, with the handle of its value."""
-        assert self._session is not None, "connected"
-        number = self._held.number(value)
-        return await self._calls.transfer(name, *self._session, *arguments, number, keep=value)
+    @property
+    def connections(self) -> Connections:
+        """The ranks' transfers. Only an island whose ranks connect has them."""
+        assert self._connections is not None, "the ranks connect"
+        return self._connections
+
+    @property
+    def member(self) -> Membership:
+        """The first argument of those transfers, as of the last `connect`."""
+        assert self._member is not None, "connected"
+        return self._member
 
     async def _probe(self) -> None:
-        assert self._session is not None, "connected"
         try:
-            await self._calls.transfer("reach", *self._session)
+            await self._calls.transfer(self.connections.reach, self.member)
         except DilocoError as error:
             self._log(f"another rank cannot reach the leader: {error.message}")
         else:
@@ -159,7 +167,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         published = self._held.add(PublishedHandle())
         self._mover.copy(fragment, copy)
         number = self._held.number
-        self._calls.run("publish", number(copy), number(published))
+        self._calls.run(self._shares.publish, number(copy), number(published))
         return published
 
     def write(
@@ -178,12 +186,12 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
 
     def digest(self, fragment: Fragment, published: PublishedHandle) -> bytes:
         """See ``Carrier``."""
-        replies = self._calls.run("digest", self._held.number(published))
+        replies = self._calls.run(self._shares.digest, self._held.number(published))
         return self._joined_digest(fragment, replies)
 
-    def _joined_digest(self, fragment: Fragment, replies: Sequence[Message]) -> bytes:
+    def _joined_digest(self, fragment: Fragment, replies: Sequence[bytes]) -> bytes:
         ranges = self._mover.parts(fragment)
-        return digest_of_slabs(bytes.fromhex(replies[x.rank].value) for x in ranges)
+        return digest_of_slabs(replies[x.rank] for x in ranges)
 
     # -- pushes ----------------------------------------------------------------------------
 
@@ -191,7 +199,7 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self, fragment: Fragment, published: PublishedHandle, wanted: PushFormat
     ) -> Encoded:
         """See ``Carrier``."""
-        return self._encode(fragment, wanted, base=published)
+        return self._encode(fragment, wanted, PushValues(base=self._held.number(published)))
 
     def encode_push(
         self,
@@ -204,19 +212,24 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """See ``Carrier``."""
         has_feedback = wanted.feedback_decay is not None
         residual = self._held.add(ResidualHandle()) if has_feedback else None
-        values = {"base": base, "copy": local, "feedback": feedback, "residual": residual}
-        return self._encode(fragment, wanted, **values)._replace(residual=residual)
+        use = PushValues(
+            base=self._held.number(base),
+            copy=self._held.number(local),
+            feedback=self._held.number_or_none(feedback),
+            residual=self._held.number_or_none(residual),
+        )
+        return self._encode(fragment, wanted, use)._replace(residual=residual)
 
-    def _encode(self, fragment: Fragment, wanted: PushFormat, **handles: object) -> Encoded:
+    def _encode(self, fragment: Fragment, wanted: PushFormat, use: PushValues) -> Encoded:
         parts = self._mover.parts(fragment, count_shards(wanted.shards))
         payloads = self._held.add(Handle()) if self._is_direct(parts, wanted.max_parts) else None
-        use = self._held.numbers(**handles, payloads=payloads)
-        replies = self._calls.run("encode", fragment.index, asdict(wanted), use)
-        described = [iter(x.value[0]) for x in replies]
-        frozen = sorted(set.intersection(*(set(x.value[1]) for x in replies)))
-        encodings = [_encoding(wanted.codec, x, *next(described[x.rank])) for x in parts]
+        use = use._replace(payloads=self._held.number_or_none(payloads))
+        replies = self._calls.run(self._shares.encode, fragment.index, wanted, use)
+        frozen = sorted(set.intersection(*(set(x.frozen) for x in replies)))
+        encodings = _in_order(parts, (x.encodings for x in replies))
         if payloads is None:
-            return _join(fragment, wanted, parts, encodings, replies)._replace(frozen=frozen)
+            returned = _in_order(parts, (x.payloads for x in replies))
+            return _join(fragment, wanted, parts, encodings, returned)._replace(frozen=frozen)
         by_shard = itertools.groupby(zip(parts, encodings, strict=True), lambda x: x[0].span.shard)
         ranges = [combined([x for _, x in each], has_parts=True) for _, each in by_shard]
         upload = partial(self._upload, parts, encodings, payloads)
@@ -242,9 +255,17 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             global_step=header.global_step,
             fragment=header.fragment,
         )
-        arguments = to_text(key), list(shards), upload.chunk_bytes
+        number = self._held.number(payloads)
         try:
-            await self.transfer("upload", *arguments, value=payloads)
+            await self._calls.transfer_keeping(
+                payloads,
+                self.connections.upload,
+                self.member,
+                key,
+                shards,
+                upload.chunk_bytes,
+                number,
+            )
         except DilocoError as error:
             self._on_lost(error)
             replies = await asyncio.to_thread(self._take_payloads, payloads)
@@ -255,8 +276,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
                 await routes.upload(key, part_payload(part, encoding, payload, shards), own)
         upload.record_sent()
 
-    def _take_payloads(self, payloads: Handle) -> list[Message]:
-        return self._calls.run("payloads", self._held.number(payloads))
+    def _take_payloads(self, payloads: Handle) -> list[list[Payload]]:
+        return self._calls.run(self._shares.read_payloads, self._held.number(payloads))
 
     # -- updates ---------------------------------------------------------------------------
 
@@ -285,20 +306,23 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         self, routes: Routes, fragment: Fragment, header: pb.UpdateHeader, request: pb.WatchRequest
     ) -> Fetched[PublishedHandle] | None:
         fetched = self._held.add(Handle())
+        number = self._held.number
         counting = asyncio.create_task(self._count_chunks(routes))
         try:
-            sizes = await self.transfer("fetch", to_text(header), to_text(request), value=fetched)
+            sizes = await self._calls.transfer_keeping(
+                fetched, self.connections.fetch, self.member, header, request, number(fetched)
+            )
         finally:
             await cancel(counting)
         if None in sizes:
             return None
-        routes.record_chunk((fragment.index, "parts"), sum(sizes))
+        num_bytes = sum(filter(None, sizes))
+        routes.record_chunk((fragment.index, "parts"), num_bytes)
 
-        def apply(result: Version, held: PublishedHandle | None) -> PublishedHandle:
-            run = partial(self._calls.run, "apply fetched", self._held.number(fetched))
-            return self._apply(run, fragment, result, held)
+        def run(use: UpdateValues) -> list[bytes]:
+            return self._calls.run(self._shares.apply_fetched, number(fetched), fragment.index, use)
 
-        return Fetched(sum(sizes), apply)
+        return Fetched(num_bytes, partial(self._apply, run, fragment))
 
     async def _count_chunks(self, routes: Routes) -> None:
         """Counts the other ranks' progress in a long fetch as the learner's, until cancelled."""
@@ -306,7 +330,8 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
             before = 0
             while True:
                 await asyncio.sleep(_COUNT_S)
-                if (total := sum(await self._calls.transfer("count chunks"))) != before:
+                total = sum(await self._calls.transfer(self.connections.count_chunks))
+                if total != before:
                     routes.record_chunk("other ranks", total)
                 before = total
 
@@ -327,13 +352,16 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         result: Version,
         held: PublishedHandle | None,
     ) -> PublishedHandle:
-        rows, data = relayed(parts, changes)
-        run = partial(self._calls.run, "apply relayed", rows, data=data)
+        rows, data = cut_changes(parts, changes)
+
+        def run(use: UpdateValues) -> list[bytes]:
+            return self._calls.scatter(data, self._shares.apply_relayed, rows, fragment.index, use)
+
         return self._apply(run, fragment, result, held)
 
     def _apply(
         self,
-        run: Callable[[int, dict[str, int]], Sequence[Message]],
+        run: Callable[[UpdateValues], Sequence[bytes]],
         fragment: Fragment,
         result: Version,
         held: PublishedHandle | None,
@@ -341,9 +369,12 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         """Runs a job that applies and stages an update, and checks the whole fragment's digest."""
         published = self._held.add(PublishedHandle())
         with self._mover.staging(fragment, published) as blocks:
-            replies = run(
-                fragment.index, self._held.numbers(base=held, result=published, blocks=blocks)
+            use = UpdateValues(
+                base=self._held.number_or_none(held),
+                result=self._held.number(published),
+                blocks=self._held.number_or_none(blocks),
             )
+            replies = run(use)
             if DigestKind.of(result.digest) is DigestKind.XXH3:
                 digest = self._joined_digest(fragment, replies)
             else:
@@ -356,22 +387,14 @@ class IslandCarrier(Carrier[PublishedHandle, Capture, ResidualHandle]):
         hashed = hashlib.sha256()
         number = self._held.number(published)
         for rank, *_ in self._mover.parts(fragment):
-            hashed.update(self._calls.run("values", number, rank)[rank].data[0])
+            hashed.update(self._calls.run(self._shares.read_range, number, rank)[rank])
         return hashed.digest()
 
 
-def _encoding(codec: str, part: Part, num_bytes: int, digest: str) -> types_pb2.Encoding:
-    return types_pb2.Encoding(
-        codec=codec,
-        num_elements=part.span.num_elements,
-        payload_bytes=num_bytes,
-        digest=bytes.fromhex(digest),
-    )
-
-
-def _in_order(parts: Sequence[Part], replies: Sequence[Message]) -> Iterator[Payload]:
-    data = [iter(x.data) for x in replies]
-    return (next(data[x.rank]) for x in parts)
+def _in_order(parts: Sequence[Part], by_rank: Iterable[Sequence[T]]) -> list[T]:
+    """Takes each rank's items, one for each of its parts, and sorts them like ``parts``."""
+    remaining = [iter(items) for items in by_rank]
+    return [next(remaining[part.rank]) for part in parts]
 
 
 def _join(
@@ -379,10 +402,10 @@ def _join(
     wanted: PushFormat,
     parts: Sequence[Part],
     encodings: Sequence[types_pb2.Encoding],
-    replies: Sequence[Message],
+    part_payloads: Sequence[Payload],
 ) -> Encoded:
     """Returns the push that a single process would have encoded."""
-    rows = list(zip(parts, encodings, _in_order(parts, replies), strict=True))
+    rows = list(zip(parts, encodings, part_payloads, strict=True))
 
     def join_range(wanted_part: slice) -> tuple[types_pb2.Encoding, Payload]:
         start, stop, _ = wanted_part.indices(fragment.num_elements)

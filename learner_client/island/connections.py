@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing
-from typing import Any, Final, TypeVar
-
-from google.protobuf.message import Message
+from typing import Any, Final, NamedTuple, TypeVar
 
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.stripes import MAX_STRIPED_SIBLINGS
@@ -20,7 +17,7 @@ from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Calls
 from learner_client.island.shares import Encodings
 from learner_client.options import LearnerOptions
-from learner_client.sync.lane import Lane
+from learner_client.sync.lane import DIGEST_BYTES, Lane
 from learner_client.sync.push_messages import RangePayload
 from learner_client.sync.routes import CHUNK_PATIENCE_S, PATIENCE_S, Routes
 from learner_client.sync.uplink import Upload
@@ -28,7 +25,6 @@ from learner_client.transport.leaders import LeaderSearch
 from learner_client.transport.tasks import cancel
 
 T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 Search = Callable[[str], LeaderSearch]
 """Returns a search that knows only the given address, with this rank's credentials."""
@@ -49,13 +45,17 @@ def search_of(options: LearnerOptions) -> Search | None:
     )
 
 
-def to_text(message: Message) -> str:
-    """Returns a protobuf message as a JSON value."""
-    return base64.b64encode(message.SerializeToString()).decode()
+class Membership(NamedTuple):
+    """The leader's address, and a request with the learner's id and incarnation for the ranks."""
+
+    leader: str
+    caller: pb.WatchRequest
 
 
-def _parse(kind: type[M], text: str) -> M:
-    return kind.FromString(base64.b64decode(text))
+class _Dialed(NamedTuple):
+    leader: str
+    search: LeaderSearch
+    routes: Routes
 
 
 class Connections:
@@ -74,103 +74,114 @@ class Connections:
     """
 
     def __init__(self, calls: Calls, exchange: FragmentExchange, search: Search) -> None:
-        self._calls, self._search, self._shares = calls, search, calls.held.shares
+        self._calls = calls
+        self._search = search
+        self._shares = calls.held.shares
         self._exchange = exchange
         self.own_routes: Routes | None = None
-        self._dialed: tuple[str, LeaderSearch, Routes] | None = None
-        calls.transfers |= {
-            "reach": self._reach,
-            "upload": self._upload,
-            "fetch": self._fetch,
-            "count chunks": self._count_chunks,
-            "send window": self._send_window,
-            "receive window": self._receive_window,
-        }
+        self._dialed: _Dialed | None = None
+        calls.transfers.add(self.reach, self.upload, self.fetch, self.count_chunks)
+        calls.transfers.add(self.send_window, self.receive_window)
         calls.on_close = self._aclose
 
-    async def _reach(self, leader: str, caller: str) -> None:
+    async def reach(self, member: Membership) -> None:
+        """Raises ``DilocoError`` unless this rank reaches the leader."""
         if self.own_routes is None:
-            await self._routes(leader, caller)
-            await self._ping(caller, PATIENCE_S)
+            await self._routes(member)
+            await self._ping(member.caller, PATIENCE_S)
 
-    async def _upload(  # noqa: PLR0917 - the arguments arrive by position
-        self, leader: str, caller: str, header: str, shards: Sequence[str], chunk: int, number: int
+    async def upload(
+        self,
+        member: Membership,
+        push: pb.PushHeader,
+        shards: Sequence[str],
+        chunk_bytes: int,
+        number: int,
     ) -> None:
+        """Sends this rank's parts of a push, which are the value ``number``."""
         encoded: Encodings = self._shares[number]
-        routes, push = await self._routes(leader, caller), _parse(pb.PushHeader, header)
-        uploads = [routes.upload(push, part_payload(*x, shards), Upload(chunk)) for x in encoded]
-        await self._while_reachable(caller, _all_of(uploads))
+        routes = await self._routes(member)
+        uploads = [
+            routes.upload(push, part_payload(*x, shards), Upload(chunk_bytes)) for x in encoded
+        ]
+        await self._while_reachable(member.caller, _all_of(uploads))
 
-    async def _fetch(
-        self, leader: str, caller: str, announced: str, request: str, number: int
+    async def fetch(
+        self, member: Membership, header: pb.UpdateHeader, request: pb.WatchRequest, number: int
     ) -> int | None:
-        """Keeps the result of `Routes.fetch` as a value, and returns its bytes."""
-        header, routes = _parse(pb.UpdateHeader, announced), await self._routes(leader, caller)
+        """Keeps the result of `Routes.fetch` as the value ``number``, and returns its bytes."""
+        routes = await self._routes(member)
         own = self._exchange.own_parts(header.fragment, len(header.shard_addresses))
         fetch = routes.fetch(
             header,
-            _parse(pb.WatchRequest, request),
+            request,
             [x.span for x in own],
             may_stripe=all(x.siblings <= MAX_STRIPED_SIBLINGS for x in own),
         )
-        if (ranges := await self._while_reachable(caller, fetch)) is None:
+        if (ranges := await self._while_reachable(member.caller, fetch)) is None:
             return None
         self._shares[number] = ranges
         return sum(x.num_bytes for x in ranges)
 
-    async def _count_chunks(self) -> int:
+    async def count_chunks(self) -> int:
         """Returns the chunks that have arrived, except on rank 0, whose learner counts its own."""
-        return 0 if self._dialed is None else self._dialed[2].num_chunks
+        return 0 if self._dialed is None else self._dialed.routes.num_chunks
 
-    async def _send_window(
-        self, leader: str, caller: str, described: str, windows: Windows, number: int
+    async def send_window(
+        self, member: Membership, lanes: pb.Lanes, windows: Windows, number: int
     ) -> None:
+        """Sends the value ``number`` to a recovering peer, if this rank has a window."""
         if self._calls.rank < len(windows):
-            lane = await self._lane(leader, caller, described, windows)
+            lane = await self._lane(member, lanes, windows)
             await lane.send(self._shares[number])
 
-    async def _receive_window(  # noqa: PLR0917 - the arguments arrive by position
-        self, leader: str, caller: str, described: str, windows: Windows, digests: str, number: int
+    async def receive_window(
+        self, member: Membership, lanes: pb.Lanes, windows: Windows, digests: bytes, number: int
     ) -> None:
-        rank, data = self._calls.rank, memoryview(bytearray())
+        """Keeps this rank's window as the value ``number``. ``digests`` has one per window."""
+        rank = self._calls.rank
+        data = memoryview(bytearray())
         if rank < len(windows):
-            _, start, stop = windows[rank]
-            size = len(digests) // len(windows)
-            digest = bytes.fromhex(digests[rank * size : (rank + 1) * size])
-            lane = await self._lane(leader, caller, described, windows)
-            data = await lane.receive(stop - start, digest)
+            digest = digests[rank * DIGEST_BYTES : (rank + 1) * DIGEST_BYTES]
+            lane = await self._lane(member, lanes, windows)
+            data = await lane.receive(windows[rank].stop - windows[rank].start, digest)
         self._shares[number] = data
 
-    async def _lane(self, leader: str, caller: str, described: str, windows: Windows) -> Lane:
-        lanes, rank = _parse(pb.Lanes, described), self._calls.rank
-        window = pb.Window(key=lanes.key, number=windows[rank][1] // lanes.window_bytes)
-        shards, named = lanes.shard_addresses, _parse(pb.WatchRequest, caller)
+    async def _lane(self, member: Membership, lanes: pb.Lanes, windows: Windows) -> Lane:
+        rank = self._calls.rank
+        window = pb.Window(key=lanes.key, number=windows[rank].start // lanes.window_bytes)
+        shards = lanes.shard_addresses
         hello = pb.RecoverHello(
-            learner_id=named.watcher_id, incarnation=named.incarnation, window=window
+            learner_id=member.caller.watcher_id,
+            incarnation=member.caller.incarnation,
+            window=window,
         )
         address = shards[rank % len(shards)] if shards else ""
-        return Lane(await self._routes(leader, caller), address, hello)
+        return Lane(await self._routes(member), address, hello)
 
-    async def _routes(self, leader: str, caller: str) -> Routes:
+    async def _routes(self, member: Membership) -> Routes:
         if self.own_routes is not None:
             return self.own_routes
-        if self._dialed is None or self._dialed[0] != leader:
-            search, name = self._search(leader), _parse(pb.WatchRequest, caller).watcher_id
+        if self._dialed is None or self._dialed.leader != member.leader:
+            search = self._search(member.leader)
+            name = member.caller.watcher_id
             routes = Routes(f"{name}, rank {self._calls.rank}", search.transport, search.dial)
-            await self._aclose((leader, search, routes))
+            await self._aclose(_Dialed(member.leader, search, routes))
             return routes
-        return self._dialed[2]
+        return self._dialed.routes
 
-    async def _aclose(self, following: tuple[str, LeaderSearch, Routes] | None = None) -> None:
-        dialed, self._dialed = self._dialed, following
+    async def _aclose(self, following: _Dialed | None = None) -> None:
+        dialed = self._dialed
+        self._dialed = following
         if dialed is not None:
-            await dialed[2].aclose()
-            await dialed[1].transport.aclose()
+            await dialed.routes.aclose()
+            await dialed.search.transport.aclose()
 
-    async def _while_reachable(self, caller: str, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_reachable(self, caller: pb.WatchRequest, work: Coroutine[Any, Any, T]) -> T:
         if self.own_routes is not None:  # The learner notices the loss of its own connection.
             return await work
-        task, wait_s = asyncio.create_task(work), _CHECK_AFTER_S
+        task = asyncio.create_task(work)
+        wait_s = _CHECK_AFTER_S
         check: asyncio.Task[None] | None = None
         try:
             while not (await asyncio.wait([task], timeout=wait_s))[0]:
@@ -184,13 +195,13 @@ class Connections:
         finally:
             await cancel(task, *([check] if check else []))
 
-    async def _ping(self, caller: str, limit_s: float) -> None:
+    async def _ping(self, caller: pb.WatchRequest, limit_s: float) -> None:
         """Raises ``DilocoError`` unless the leader accepts this rank as a part of the learner."""
         assert self._dialed is not None, "the transfer has dialed"
         request = pb.WatchRequest(asks_for_stripes=True, fetch=types_pb2.UpdateName())
-        request.MergeFrom(_parse(pb.WatchRequest, caller))
+        request.MergeFrom(caller)
         try:
-            stream = self._dialed[1].transport.watch(request)
+            stream = self._dialed.search.transport.watch(request)
             async with aclosing(stream) as responses, asyncio.timeout(limit_s):
                 await anext(responses, None)
         except TimeoutError:

@@ -139,11 +139,13 @@ def _places(model: nn.Module) -> Iterator[tuple[int, int]]:
             for members in _ranks_of(module):
                 yield members.index(dist.get_rank()), len(members)
     for mesh in {x.device_mesh for x in model.parameters() if isinstance(x, DTensor)}:
-        index, count = 0, 1
+        index = 0
+        count = 1
         places = zip(
             mesh.mesh_dim_names or (), mesh.get_coordinate() or (), mesh.shape, strict=False
         )
         for name, at, size in places:
             if _DATA_DIMENSION.search(name):
-                index, count = index * size + at, count * size
+                index = index * size + at
+                count = count * size
         yield index, count

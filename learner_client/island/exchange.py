@@ -10,7 +10,7 @@ therefore removes whatever difference the replicas had at that step.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -96,7 +96,7 @@ class FragmentExchange:
 
     Attributes:
         named: this rank's parameters by name.
-        pieces: the pieces of each fragment that the job ``plan`` has described.
+        pieces: the pieces of each fragment that `plan` has described.
     """
 
     def __init__(self, calls: Calls, own: ModuleParameters, model: WholeModel) -> None:
@@ -109,15 +109,10 @@ class FragmentExchange:
         self._plans: dict[int, _Plan] = {}
         self._ranges: dict[int, tuple[Range, ...]] = {}
         self.pieces: dict[int, Sequence[Piece]] = {}
-        calls.jobs |= {
-            "plan": self._plan,
-            "spread": self.spread,
-            "add pushed": self._add_pushed,
-            "refresh": self._refresh,
-        }
+        calls.jobs.add(self.plan, self.spread, self.add_pushed, self.refresh)
 
     def parts(self, fragment: int, num_shards: int) -> tuple[Part, ...]:
-        """Returns the parts of all ranks, for a fragment that the job ``plan`` has described."""
+        """Returns the parts of all ranks, for a fragment that `plan` has described."""
         return parts_of(fragment, self._ranges[fragment], num_shards)
 
     def own_parts(self, fragment: int, num_shards: int) -> list[Part]:
@@ -210,7 +205,7 @@ class FragmentExchange:
         own = transfers.views_of_range(plan.routing.writes, self._rank, vector)
         return transfers.views_of_flat(plan.travelling.writes, flat) | own
 
-    def _add_pushed(self, call: Call, fragment: int, pushed: int, number: int) -> None:
+    def add_pushed(self, call: Call, fragment: int, pushed: int, number: int) -> None:
         """Adds a pushed copy, which has arrived on the host, to a result of `spread`."""
         plan = self._plans[fragment]
         staged = self._shares[number]
@@ -258,7 +253,7 @@ class FragmentExchange:
                 block.within(view).copy_(block.within(vector).to(_DTYPES[code]))
         return view
 
-    def _refresh(self, call: Call) -> None:
+    def refresh(self, call: Call) -> None:
         """Copies weights from their sources to the holders that only receive, between steps."""
         runs = [
             Run(whole_box(self._model.specs[name].shape), placement)
@@ -278,11 +273,8 @@ class FragmentExchange:
             )
             transfers.unpack(routing.writes, weights, transfers.spread(call, rank, routing, own))
 
-    def _plan(self, _: Call, fragment: int, rows: Sequence[Sequence[Any]]) -> None:
-        pieces = [
-            Piece(tensor=tensor, dim=dim, start=start, stop=stop, shape=tuple(shape))
-            for tensor, dim, start, stop, shape in rows
-        ]
+    def plan(self, _: Call, fragment: int, pieces: Sequence[Piece]) -> None:
+        """Divides a fragment into the ranks' ranges, and finds the routes of its blocks."""
         self.pieces[fragment] = pieces
         runs = [Run(_box_of(x), self._model.placements[x.tensor]) for x in pieces]
         vector = Vector(runs, self._calls.machines)

@@ -12,9 +12,8 @@ from torch.distributed.tensor import DTensor
 from decoupled_diloco.rpc.frozen import FrozenTensor
 from learner_client.core.progress import note_progress
 from learner_client.core.rank_table import Column, cells_of
-from learner_client.island.byte_streams import ByteStream, SpreadTensor, Windows
+from learner_client.island.byte_streams import ByteStream, SpreadTensor, Window
 from learner_client.island.rpc.calls import Call, Calls
-from learner_client.island.rpc.messages import Message
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.whole_model import WholeModel
 from learner_client.model.frozen import digest_of_weights
@@ -31,7 +30,9 @@ class IslandFrozen:
     def __init__(
         self, ranks: Ranks, calls: Calls, own: ModuleParameters, model: WholeModel
     ) -> None:
-        self._calls, self._model, self._own = calls, model, own.frozen
+        self._calls = calls
+        self._model = model
+        self._own = own.frozen
         is_spread = {name: isinstance(x, DTensor | View) for name, x in own.frozen.items()}
         tensors = ranks.share_table(is_spread).grouped(model.name_of)
         self._is_shared = all(ranks.share(own.shares_frozen or not own.frozen))
@@ -48,20 +49,21 @@ class IslandFrozen:
                 self._spread.append(self._spread_tensor(name))
         _warn_of_frozen(ranks, own, model)
         self._stream: ByteStream | None = None
-        calls.jobs |= {"hash whole": self._hash_whole, "hash spread": self._hash_spread}
+        calls.jobs.add(self._hash_whole, self._hash_spread)
 
     def describe(self) -> tuple[FrozenTensor, ...]:
         """See ``KnowsModel.frozen_tensors``. Only rank 0 calls it."""
-        calls, specs = self._calls, self._model.specs
-        replies = calls.run("hash whole") if self._names else []
+        calls = self._calls
+        specs = self._model.specs
+        replies = calls.run(self._hash_whole) if self._names else []
         for first in range(0, len(self._spread), calls.world_size):
-            replies += calls.run("hash spread", first)
+            replies += calls.run(self._hash_spread, first)
             note_progress()
-        digests = {name: x for reply in replies for name, x in reply.value.items() if x}
+        digests = {name: x for reply in replies for name, x in reply.items() if x}
         return tuple(
             FrozenTensor(
                 name=name,
-                digest=bytes.fromhex(digests[name]),
+                digest=digests[name],
                 spec=specs.get(name),
                 shared=self._is_shared and name in specs,
             )
@@ -74,10 +76,10 @@ class IslandFrozen:
         dtype = getattr(torch, spec.dtype)
         return SpreadTensor(name, spec.shape, dtype, self._model.placements[name])
 
-    def _hash_whole(self, _: Call) -> Message:
+    def _hash_whole(self, _: Call) -> dict[str, bytes]:
         return _digests({name: self._own[local] for name, local in self._whole.items()})
 
-    def _hash_spread(self, call: Call, first: int) -> Message:
+    def _hash_spread(self, call: Call, first: int) -> dict[str, bytes]:
         """Hashes the tensors from number ``first`` on, one on each rank."""
         rank = self._calls.rank
         if self._stream is None:
@@ -85,7 +87,7 @@ class IslandFrozen:
             self._stream = ByteStream(self._calls, self._spread, local)
         tensors = self._spread[first : first + self._calls.world_size]
         starts = self._stream.starts[first : first + len(tensors) + 1]
-        windows: Windows = [(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
+        windows = [Window(i, starts[i], starts[i + 1]) for i in range(len(tensors))]
         data = self._stream.read(call, windows).clone()  # A view may be unaligned.
         return _digests(
             {x.name: data.view(x.dtype).view(x.shape) for x in tensors[rank : rank + 1]}
@@ -96,8 +98,8 @@ def _whole_holders(*columns: Column[bool]) -> list[tuple[int, int]]:
     return [(rank, i) for rank, i, is_spread in cells_of(columns) if not is_spread]
 
 
-def _digests(tensors: Mapping[str, torch.Tensor]) -> Message:
-    return Message({name: (digest_of_weights(x) or b"").hex() for name, x in tensors.items()})
+def _digests(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
+    return {name: digest_of_weights(x) or b"" for name, x in tensors.items()}
 
 
 def _warn_of_frozen(ranks: Ranks, own: ModuleParameters, model: WholeModel) -> None:

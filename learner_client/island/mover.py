@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from dataclasses import astuple
 from typing import NamedTuple
 
 from decoupled_diloco.layout import Fragment
@@ -30,11 +29,14 @@ class FragmentMover:
     """Moves fragments out of the model and into it."""
 
     def __init__(self, ranks: Ranks, calls: Calls, exchange: FragmentExchange) -> None:
-        self._ranks, self._calls, self._held, self._exchange = ranks, calls, calls.held, exchange
+        self._ranks = ranks
+        self._calls = calls
+        self._held = calls.held
+        self._exchange = exchange
         self._planned: set[int] = set()
         self._planning = threading.Lock()
         self._staged: dict[int, _Spread] = {}
-        ranks.orders |= {"copy": exchange.copy, "write": exchange.write}
+        ranks.orders.add(exchange.copy, exchange.write)
 
     def is_planned(self, fragment: Fragment) -> bool:
         """Whether `plan` and `parts` return without waiting for the other ranks."""
@@ -45,7 +47,7 @@ class FragmentMover:
         if not self.is_planned(fragment):
             with self._planning:
                 if not self.is_planned(fragment):
-                    self._calls.run("plan", fragment.index, list(map(astuple, fragment.pieces)))
+                    self._calls.run(self._exchange.plan, fragment.index, fragment.pieces)
                     self._planned.add(fragment.index)
         return fragment.index
 
@@ -57,9 +59,8 @@ class FragmentMover:
         """Has all ranks copy a fragment from the model, as the value of a handle."""
         index = self.plan(fragment)
         may_be_kept = isinstance(copy, Capture) and copy.may_be_kept
-        arguments = index, self._held.number(copy), self._held.take_released(), may_be_kept
-        with self._ranks.order("copy", *arguments):
-            self._exchange.copy(*arguments)
+        released = self._held.take_released()
+        self._ranks.run(self._exchange.copy, index, self._held.number(copy), released, may_be_kept)
 
     @contextlib.contextmanager
     def staging(self, fragment: Fragment, published: PublishedHandle) -> Iterator[Handle | None]:
@@ -84,17 +85,18 @@ class FragmentMover:
         self, fragment: Fragment, published: PublishedHandle, pushed: Capture | None = None
     ) -> None:
         """Has all ranks do `Carrier.write`. They first exchange whatever was not staged."""
-        index, number = self.plan(fragment), self._held.number
+        index = self.plan(fragment)
+        number = self._held.number
         staged = self._staged.pop(index, None)
         if staged is None or staged.published is not published:
             staged = _Spread(published, self._held.add(Handle()))
-            self._calls.run("spread", index, number(published), number(staged.blocks))
+            self._calls.run(self._exchange.spread, index, number(published), number(staged.blocks))
         if pushed is not None and staged.pushed is not pushed:
             self._add_pushed(index, pushed, staged.blocks)
-        arguments = index, number(staged.blocks), pushed is not None
-        with self._ranks.order("write", *arguments):
-            self._exchange.write(*arguments)
+        self._ranks.run(
+            self._exchange.write, index, number(staged.blocks), keeps_steps=pushed is not None
+        )
 
     def _add_pushed(self, fragment: int, pushed: Capture, blocks: Handle) -> None:
         number = self._held.number
-        self._calls.run("add pushed", fragment, number(pushed), number(blocks))
+        self._calls.run(self._exchange.add_pushed, fragment, number(pushed), number(blocks))

@@ -51,6 +51,7 @@ class IslandParameters(DividedModel):
         model: the whole model.
         ranks: as given.
         own: this rank's parameters.
+        exchange: moves this rank's blocks.
         carrier: encodes and updates the fragments on all ranks.
         saved_copies: takes the published copies into checkpoints and back.
         observers: those of ``own``. Only rank 0 shows them its steps.
@@ -97,12 +98,14 @@ class IslandParameters(DividedModel):
         described, _ = ranks.share_distinct(describe_names(model).to_json())
         self.export_names = ExportNames.combined([ExportNames.from_json(x) for x in described])
         self._frozen = IslandFrozen(ranks, calls, own, self.model)
-        exchange = FragmentExchange(calls, own, self.model)
-        Shares(calls, exchange)
+        self.exchange = exchange = FragmentExchange(calls, own, self.model)
+        shares = Shares(calls, exchange)
         connections = None if search is None else Connections(calls, exchange, search)
         mover = FragmentMover(ranks, calls, exchange)
         self.saved_copies = IslandCopies(calls, exchange, mover)
-        self.carrier: IslandCarrier = IslandCarrier(self.model.tensors, calls, connections, mover)
+        self.carrier: IslandCarrier = IslandCarrier(
+            self.model.tensors, calls, connections, mover, shares
+        )
 
     def settle(self) -> None:
         """Reshards the model. Every rank calls it before rank 0 works."""

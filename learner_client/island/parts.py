@@ -53,7 +53,8 @@ def parts_of(fragment: int, owned: tuple[Range, ...], num_shards: int) -> tuple[
         for rank, start, stop in owned
         if start < held.stop and held.start < stop
     ]
-    totals, seen = Counter(span.shard for _, span in spans), Counter[int]()
+    totals = Counter(span.shard for _, span in spans)
+    seen = Counter[int]()
     parts = []
     for rank, span in spans:
         parts.append(Part(rank, span, seen[span.shard], totals[span.shard]))

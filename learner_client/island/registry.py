@@ -73,18 +73,21 @@ class IslandRegistry(Registry):
 
     def __init__(self, ranks: Ranks, calls: Calls, parameters: IslandParameters, *own: Any) -> None:  # noqa: ANN401
         super().__init__(*own)
-        self._ranks, self._background = ranks, ranks.for_another_thread()
-        self._rank, self._world_size = ranks.rank, ranks.world_size
+        self._ranks = ranks
+        self._background = ranks.for_another_thread()
+        self._rank = ranks.rank
+        self._world_size = ranks.world_size
         # One thread, so that the ranks use `_background` in the same order.
         self._pool = thread_pool(1, "island-checkpoint")
-        self._calls, self._transfers = calls, StateTransfers(calls, parameters.carrier)
+        self._calls = calls
+        self._transfers = StateTransfers(calls, parameters.carrier)
         self.saved_copies: IslandCopies = parameters.saved_copies
         self._whole = model = parameters.model
         self._own = {k: TensorShard(*self._whole_of(k), box) for k, box in model.boxes.items()}
         self._always_merged = {x.name for x in model.tensors}
-        for_files = self._measure, self._save, self._load
-        for order in (*for_files, self._give, self._expect, self._take, self._repair):
-            ranks.orders[order.__name__] = order
+        self._exchange = parameters.exchange
+        ranks.orders.add(self._measure, self._save, self._follow_load, self._repair)
+        ranks.orders.add(self._give, self._follow_expect, self._take)
 
     def close(self) -> None:
         """Waits until this rank's files are written."""
@@ -108,23 +111,28 @@ class IslandRegistry(Registry):
         may_overlap: bool = False,
     ) -> TrainingState:
         """See `Registry`. The other ranks start to write their files."""
-        released = self._calls.held.take_released()
-        checkpoint_id = secrets.token_hex(6)
-        copies = self.saved_copies.numbered(published)
-        frozen = self._frozen_among(merged)
-        return self._on_all(
-            self._save, frozen, str(target), checkpoint_id, keep, released, copies, may_overlap
+        return self._ranks.run(
+            self._save,
+            frozen=self._frozen_among(merged),
+            target=str(target),
+            checkpoint_id=secrets.token_hex(6),
+            keep=keep,
+            released=self._calls.held.take_released(),
+            published=self.saved_copies.numbered(published),
+            may_overlap=may_overlap,
         )
 
     def copy_needs(self, merged: Collection[str]) -> list[CopyNeed]:
         """See `Registry`."""
-        return self._on_all(self._measure, self._frozen_among(merged))
+        return self._ranks.run(self._measure, self._frozen_among(merged))
 
     def restore(self, main: TrainingState, path: Location, extent: Extent) -> None:
         """See `Registry`."""
-        self._on_all(self._load, str(path), extent, index=index_of(main), main=main)
+        index = index_of(main)
+        with self._ranks.order(self._follow_load, str(path), extent):
+            self._load(str(path), extent, index, main)
         if extent != "published":
-            self._calls.run("refresh")
+            self._calls.run(self._exchange.refresh)
 
     @property
     def max_lanes(self) -> int:
@@ -135,7 +143,7 @@ class IslandRegistry(Registry):
         """See `Registry`. Replicas share the copying."""
         held = self._calls.held
         state = held.add(NotedTensors())
-        state.notes = self._on_all(self._give, held.number(state), held.take_released())
+        state.notes = self._ranks.run(self._give, held.number(state), held.take_released())
         return self._transfers.outgoing(state, donate)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int) -> Incoming:
@@ -145,25 +153,22 @@ class IslandRegistry(Registry):
             self._check_not_empty([name for name, _, _ in specs])
             rows = [(key, shape, _name_of(dtype)) for key, shape, dtype in specs]
             number = self._calls.held.number(self._calls.held.add(state))
-            self._on_all(self._expect, number, header=(rows, state.notes))
+            with self._ranks.order(self._follow_expect, number):
+                self._expect(number, header=(rows, state.notes))
 
         return self._transfers.incoming(header, max_bytes, expect)
 
     def take(self, received: NotedTensors) -> None:
         """See `Registry`."""
-        self._on_all(self._take, self._calls.held.number(received))
+        self._ranks.run(self._take, self._calls.held.number(received))
 
     def repair(self) -> None:
         """See `Registry`."""
-        self._on_all(self._repair)
+        self._ranks.run(self._repair)
 
     def _frozen_among(self, merged: Collection[str]) -> list[str]:
         """Leaves out the names that all ranks know, since rank 0 sends a command to each."""
         return [name for name in merged if name not in self._always_merged]
-
-    def _on_all(self, order: Callable[..., T], *arguments: object, **own: object) -> T:
-        with self._ranks.order(order.__name__, *arguments):
-            return order(*arguments, **own)
 
     # -- on every rank: files --------------------------------------------------------------
 
@@ -180,8 +185,9 @@ class IslandRegistry(Registry):
             for rank, (x, size, groups) in enumerate(rows)
         ]
 
-    def _save(  # noqa: PLR0917 - orders are called by position
+    def _save(
         self,
+        *,
         frozen: list[str],
         target: str,
         checkpoint_id: str,
@@ -200,7 +206,9 @@ class IslandRegistry(Registry):
         buffers = {k: x for k, x in live.items() if _is_buffer(k, x)}
         heavy = [x for name, x in live.items() if name not in buffers]
         if (source := self._first_equal_rank((boxes, kinds, notes_of(inner)), heavy)) != self._rank:
-            live, inner, kinds = buffers, {}, {}
+            live = buffers
+            inner = {}
+            kinds = {}
         state = self._on_each(lambda: self._copy(live, inner, extra, may_overlap=may_overlap))
         state = replace(state, learner=self.saved_copies.own_ranges(published))
         index = Index(
@@ -229,12 +237,12 @@ class IslandRegistry(Registry):
         )
         return self._ranks.share(place).index(place)
 
+    def _follow_load(self, path: str, extent: Extent) -> None:
+        """Runs `_load` on the other ranks, which get the index from rank 0's broadcast."""
+        self._load(path, extent, index=None, main=None)
+
     def _load(
-        self,
-        path: str,
-        extent: Extent,
-        index: Index | None = None,
-        main: TrainingState | None = None,
+        self, path: str, extent: Extent, index: Index | None, main: TrainingState | None
     ) -> None:
         shared = self._ranks.broadcast(index)
 
@@ -251,7 +259,8 @@ class IslandRegistry(Registry):
     @contextlib.contextmanager
     def _sharing_progress(self) -> Iterator[None]:
         """Lets the progress of every rank count on rank 0. It ends when all ranks are done."""
-        meter, done = ProgressMeter(), threading.Event()
+        meter = ProgressMeter()
+        done = threading.Event()
 
         def share() -> None:
             rows: list[tuple[bool, int]] = [(False, 0)]
@@ -291,7 +300,11 @@ class IslandRegistry(Registry):
         layout = self._layout if needs_layout else ""
         return resharding.merged_notes(distinct) | {"layout": layout, "holders": holders}
 
-    def _expect(self, number: int, header: tuple[Any, Any] | None = None) -> None:
+    def _follow_expect(self, number: int) -> None:
+        """Runs `_expect` on the other ranks, which get the header from rank 0's broadcast."""
+        self._expect(number, header=None)
+
+    def _expect(self, number: int, header: tuple[Any, Any] | None) -> None:
         """Allocates this rank's part of a peer's state, whose tensors and notes rank 0 knows."""
         specs, notes = self._ranks.broadcast(header)
         kinds = {key: (tuple(shape), dtype) for key, shape, dtype in specs}
@@ -310,7 +323,8 @@ class IslandRegistry(Registry):
                 dtype = getattr(torch, kinds[listed][1])
                 state[key] = torch.empty(shape_of(box), dtype=dtype, device="cpu")
             forms = resharding.own_forms(notes.get("forms", {}), self._own)
-            state.notes, state.is_disposable = notes | {"forms": forms}, True
+            state.notes = notes | {"forms": forms}
+            state.is_disposable = True
             return state
 
         with self._calls.in_order():

@@ -78,7 +78,9 @@ class ReplicaCheck:
     def __init__(
         self, parameters: IslandParameters, parts: Sequence[nn.Module], warn: Warn
     ) -> None:
-        ranks, own, model = parameters.ranks, parameters.own, parameters.model
+        ranks = parameters.ranks
+        own = parameters.own
+        model = parameters.model
         self._ranks = ranks
         self._own = own
         self._parts = parts
@@ -115,7 +117,7 @@ class ReplicaCheck:
         self._suspects: list[Pair] = []
         self._suspected_at = 0
         self._followed_step = 0
-        ranks.orders["follow replicas"] = self._follow
+        ranks.orders.add(self._follow)
         self._before: Samples = {}
         self._used: Samples = {}
         self._first_step = _FirstStep(warn)
@@ -164,8 +166,7 @@ class ReplicaCheck:
             self._suspects = list(self._drifting(rows))
             self._suspected_at = self._num_steps
         if self._suspects:
-            with self._ranks.order("follow replicas"):
-                self._follow()
+            self._ranks.run(self._follow)
         return warning
 
     @property
@@ -185,7 +186,8 @@ class ReplicaCheck:
 
     def _judge_suspects(self, rows: Sequence[_Row]) -> str:
         """Clears the suspects that the script has made equal again, and reports the others."""
-        suspects, apart = [], []
+        suspects = []
+        apart = []
         for pair in self._suspects:
             before, used, after = map(_distance, *_samples_of(pair, rows))
             if min(used, after) >= _MAX_DRIFT * before:
@@ -245,7 +247,8 @@ class ReplicaCheck:
         return warning
 
     def _drifting(self, rows: Sequence[_Row]) -> Iterator[Pair]:
-        found, longest = [], 0.0
+        found = []
+        longest = 0.0
         for pair in self._pairs:
             (old, _, new), (their_old, _, their_new) = _samples_of(pair, rows)
             step = max(_distance(old, new), _distance(their_old, their_new))
@@ -297,7 +300,8 @@ class _FirstStep:
         """Returns the ranks of the groups that have been used since the last call."""
         if not self._input:
             return set()
-        before, self._counts = self._counts, self._count()
+        before = self._counts
+        self._counts = self._count()
         return {x for group, n in self._counts.items() if n != before.get(group, 0) for x in group}
 
     def _count(self) -> dict[tuple[int, ...], float]:
@@ -313,7 +317,8 @@ def _samples_of(pair: Pair, rows: Sequence[_Row]) -> list[list[Floats]]:
 
 def _reached(rank: int, peers: Sequence[Sequence[int]]) -> set[int]:
     """Returns the ranks that are linked to one, also through others, given each rank's peers."""
-    found, new = set[int](), {rank}
+    found = set[int]()
+    new = {rank}
     while new:
         found |= new
         new = {x for each in new for x in peers[each]} - found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,12 +13,19 @@ from learner_client.checkpoint.saved_copies import SavedCopies, is_covered, rang
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.mover import FragmentMover
 from learner_client.island.rpc.calls import Call, Calls
-from learner_client.island.rpc.messages import Message
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.handles import Published, PublishedHandle
 
-Numbered = Sequence[Sequence[int]]
-"""Pairs of a fragment and the number of its published copy in ``calls.held``."""
+Numbered = Mapping[int, int]
+"""For each fragment, the number of its published copy in ``calls.held``."""
+
+
+class _SavedRange(NamedTuple):
+    """Elements of a fragment that one rank has read from the checkpoint."""
+
+    start: int
+    stop: int
+    rank: int
 
 
 class IslandCopies(SavedCopies):
@@ -28,22 +36,22 @@ class IslandCopies(SavedCopies):
         self._calls = calls
         self._exchange = exchange
         self._mover = mover
-        calls.jobs |= {"saved spans": self._report_spans, "assemble": self._assemble}
+        calls.jobs.add(self._list_saved, self._assemble)
 
     # -- on rank 0 -------------------------------------------------------------------------
 
     def numbered(self, published: Mapping[int, Published]) -> Numbered:
         """Describes published copies for `own_ranges`. Keep them until all ranks have called it."""
-        return [(fragment, self._calls.held.number(x)) for fragment, x in published.items()]
+        return {fragment: self._calls.held.number(x) for fragment, x in published.items()}
 
     def assemble(self, fragment: Fragment) -> PublishedHandle | None:
         """See `SavedCopies`."""
-        replies = self._calls.run("saved spans", self._mover.plan(fragment))
-        spans = sorted((*span, rank) for rank, x in enumerate(replies) for span in x.value)
-        if not is_covered(fragment, ((start, stop) for start, stop, _ in spans)):
+        replies = self._calls.run(self._list_saved, self._mover.plan(fragment))
+        saved = sorted(x for reply in replies for x in reply)
+        if not is_covered(fragment, ((x.start, x.stop) for x in saved)):
             return None
         published = self._calls.held.add(PublishedHandle())
-        self._calls.run("assemble", fragment.index, spans, self._calls.held.number(published))
+        self._calls.run(self._assemble, fragment.index, saved, self._calls.held.number(published))
         return published
 
     # -- on every rank ---------------------------------------------------------------------
@@ -52,23 +60,23 @@ class IslandCopies(SavedCopies):
         """Returns the tensors for this rank's file. They never change, and so are not copied."""
         return {
             range_key(fragment, part.span.start): self._calls.held.shares[number]
-            for fragment, number in published
+            for fragment, number in published.items()
             for part in self._exchange.own_parts(fragment, 0)
         }
 
-    def _report_spans(self, _: Call, fragment: int) -> Message:
-        return Message(self._spans(fragment))
+    def _list_saved(self, _: Call, fragment: int) -> list[_SavedRange]:
+        return [_SavedRange(start, stop, self._calls.rank) for start, stop in self._spans(fragment)]
 
     def _assemble(
-        self, call: Call, fragment: int, spans: Sequence[Sequence[int]], number: int
+        self, call: Call, fragment: int, saved: Sequence[_SavedRange], number: int
     ) -> None:
-        """Fills this rank's range. ``spans`` has the start, stop and rank of each saved one."""
+        """Fills this rank's range from the saved ranges of all ranks, as the value ``number``."""
         rank = self._calls.rank
         own = self._exchange.own_parts(fragment, 0)
         vector = host_vector(sum(part.span.num_elements for part in own))
         targets: dict[int, list[Tensor]] = {}
         for part in own:
-            for start, stop, holder in spans:
+            for start, stop, holder in saved:
                 if len(target := _overlap(vector, part.span.start, start, stop)):
                     targets.setdefault(holder, []).append(target)
 

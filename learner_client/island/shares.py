@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import torch
 
@@ -17,7 +17,6 @@ from decoupled_diloco.values.versions import slab_digests
 from learner_client.island.exchange import FragmentExchange
 from learner_client.island.parts import Part
 from learner_client.island.rpc.calls import Call, Calls
-from learner_client.island.rpc.messages import Message
 from learner_client.model.buffer_pool import host_vector
 from learner_client.model.tensors import bytes_of
 from learner_client.sync.carrier import OuterGradient, PushFormat, Values
@@ -25,6 +24,65 @@ from learner_client.sync.updates import RangeChange, apply_changes, change_of
 
 Encodings = list[tuple[Part, types_pb2.Encoding, Payload]]
 """A rank's share of an encoded push."""
+
+
+class PushValues(NamedTuple):
+    """The values that `Shares.encode` reads and creates, by their numbers.
+
+    Attributes:
+        base: the published copy.
+        copy: the model's copy of the fragment; None for a seed.
+        feedback: the residual of an earlier push, if one is to be added.
+        residual: receives the codec's error; None without error feedback.
+        payloads: receives the `Encodings`; None to return the payloads to rank 0 instead.
+    """
+
+    base: int
+    copy: int | None = None
+    feedback: int | None = None
+    residual: int | None = None
+    payloads: int | None = None
+
+
+class EncodedShare(NamedTuple):
+    """A rank's reply to `Shares.encode`.
+
+    Attributes:
+        encodings: describes each of its parts.
+        frozen: the indices of the pieces that are frozen as far as this rank can tell.
+        payloads: the bytes of each part, unless the rank keeps them.
+    """
+
+    encodings: Sequence[types_pb2.Encoding]
+    frozen: Sequence[int]
+    payloads: Sequence[Payload] = ()
+
+
+class UpdateValues(NamedTuple):
+    """The values that applying an update reads and creates, by their numbers.
+
+    Attributes:
+        base: the published copy so far, if there is one.
+        result: receives the new published copy.
+        blocks: receives the blocks that this rank will write; None to spread them later.
+    """
+
+    base: int | None
+    result: int
+    blocks: int | None
+
+
+class RelayedChange(NamedTuple):
+    """A `RangeChange` for one rank, whose scales and codes travel as `Call.data`.
+
+    ``formats`` has the kind and the block size of each vector.
+    """
+
+    rank: int
+    start: int
+    stop: int
+    is_full: bool
+    formats: Sequence[tuple[Kind, int]]
 
 
 class Shares:
@@ -35,118 +93,114 @@ class Shares:
     """
 
     def __init__(self, calls: Calls, exchange: FragmentExchange) -> None:
-        self._calls, self._exchange, self._shares = calls, exchange, calls.held.shares
-        calls.jobs |= {
-            "publish": self._publish,
-            "digest": self._digest,
-            "values": self._values,
-            "encode": self._encode,
-            "payloads": self._payloads,
-            "apply fetched": self._apply_fetched,
-            "apply relayed": self._apply_relayed,
-        }
+        self._calls = calls
+        self._exchange = exchange
+        self._shares = calls.held.shares
+        calls.jobs.add(self.publish, self.digest, self.read_range, self.encode, self.read_payloads)
+        calls.jobs.add(self.apply_fetched, self.apply_relayed)
 
-    def _publish(self, call: Call, copy: int, number: int) -> None:
-        self._shares[number] = self._exchange.gather(call, copy)
+    def publish(self, call: Call, copy: int, published: int) -> None:
+        """Turns a copy of the model's fragment into a published copy."""
+        self._shares[published] = self._exchange.gather(call, copy)
 
-    def _digest(self, _: Call, published: int) -> Message:
-        return Message(b"".join(slab_digests(bytes_of(self._shares[published]))).hex())
+    def digest(self, _: Call, published: int) -> bytes:
+        """Returns the digests of this rank's slabs, end to end."""
+        return b"".join(slab_digests(bytes_of(self._shares[published])))
 
-    def _values(self, _: Call, published: int, rank: int) -> Message | None:
-        is_asked = rank == self._calls.rank
-        return Message(data=[bytes_of(self._shares[published])]) if is_asked else None
+    def read_range(self, _: Call, published: int, rank: int) -> Payload:
+        """Returns the bytes of one rank's range on that rank, and none on the others."""
+        return bytes_of(self._shares[published]) if rank == self._calls.rank else b""
 
-    def _encode(
-        self, call: Call, fragment: int, options: dict[str, Any], use: dict[str, Any]
-    ) -> Message:
-        """Encodes ``base - copy``, or without a copy ``base``.
-
-        The payloads stay here as the value ``payloads``. Without that, they are returned.
-        The reply has their sizes and digests, and the pieces that are frozen as far as this rank
-        can tell.
-        """
-        wanted, base = PushFormat(**options), self._shares[use["base"]]
+    def encode(
+        self, call: Call, fragment: int, wanted: PushFormat, use: PushValues
+    ) -> EncodedShare:
+        """Encodes this rank's parts of ``base - copy``, or without a copy of ``base``."""
+        base = self._shares[use.base]
         own = self._exchange.own_parts(fragment, len(wanted.shards))
         source: Values | OuterGradient = Values(base, wanted)
-        at, frozen = own[0].span.start if own else 0, []
-        if "copy" in use:
-            local = self._exchange.gather(call, use["copy"])
+        at = own[0].span.start if own else 0
+        frozen = []
+        if use.copy is not None:
+            local = self._exchange.gather(call, use.copy)
             rounded = self._exchange.rounded(call, fragment, base)
-            feedback = self._shares[use["feedback"]] if "feedback" in use else None
+            feedback = self._shares[use.feedback] if use.feedback is not None else None
             source = gradient = OuterGradient(rounded, local, feedback, wanted)
             pieces = self._exchange.pieces[fragment]
             frozen = gradient.frozen_pieces(pieces, self._exchange.named, at)
-            if "residual" in use:
-                self._shares[use["residual"]] = gradient.residual
+            if use.residual is not None:
+                self._shares[use.residual] = gradient.residual
         encoded: Encodings = []
         for part in own:
             # Rank 0 compresses what it has joined.
-            compress = wanted.compress and ("payloads" in use or part.siblings == 1)
+            compress = wanted.compress and (use.payloads is not None or part.siblings == 1)
             within = slice(part.span.start - at, part.span.stop - at)
             encoded.append((part, *source.encode(within, compress=compress)))
-        sizes = [(x.payload_bytes, x.digest.hex()) for _, x, _ in encoded]
-        if "payloads" not in use:
-            return Message([sizes, frozen], [payload for _, _, payload in encoded])
-        self._shares[use["payloads"]] = encoded
-        return Message([sizes, frozen])
+        encodings = [encoding for _, encoding, _ in encoded]
+        if use.payloads is None:
+            return EncodedShare(encodings, frozen, [payload for _, _, payload in encoded])
+        self._shares[use.payloads] = encoded
+        return EncodedShare(encodings, frozen)
 
-    def _payloads(self, _: Call, number: int) -> Message:
-        encoded: Encodings = self._shares[number]
-        return Message(data=[payload for _, _, payload in encoded])
+    def read_payloads(self, _: Call, payloads: int) -> list[Payload]:
+        """Returns the payloads that `encode` has kept, so that rank 0 can send them."""
+        encoded: Encodings = self._shares[payloads]
+        return [payload for _, _, payload in encoded]
 
-    def _apply_fetched(
-        self, call: Call, fetched: int, fragment: int, use: dict[str, int]
-    ) -> Message:
+    def apply_fetched(self, call: Call, fetched: int, fragment: int, use: UpdateValues) -> bytes:
+        """Applies the update that this rank has fetched, and returns the result's `digest`."""
         ranges: Sequence[RangeUpdate] = self._shares.pop(fetched)
         return self._apply(call, map(change_of, ranges), fragment, use)
 
-    def _apply_relayed(
-        self, call: Call, rows: Sequence[Sequence[Any]], fragment: int, use: dict[str, int]
-    ) -> Message:
+    def apply_relayed(
+        self, call: Call, rows: Sequence[RelayedChange], fragment: int, use: UpdateValues
+    ) -> bytes:
+        """Like `apply_fetched`, for an update that rank 0 has divided with `cut_changes`."""
         return self._apply(call, _changes_for(self._calls.rank, rows, call.data), fragment, use)
 
     def _apply(
-        self, call: Call, changes: Iterable[RangeChange], fragment: int, use: dict[str, int]
-    ) -> Message:
-        """Applies changes to ``base`` as the value ``result``, and spreads that as ``blocks``."""
-        base, failure = self._shares[use["base"]] if "base" in use else None, None
+        self, call: Call, changes: Iterable[RangeChange], fragment: int, use: UpdateValues
+    ) -> bytes:
+        base = None if use.base is None else self._shares[use.base]
+        failure = None
         try:
             values, digests = apply_changes(list(changes), base, is_private=True)
-            self._shares[use["result"]] = torch.from_numpy(values)
+            self._shares[use.result] = torch.from_numpy(values)
         except DilocoError as error:
             # The other ranks wait for this one's blocks. Rank 0 discards them after the error.
             size = sum(x.span.num_elements for x in self._exchange.own_parts(fragment, 0))
-            self._shares[use["result"]], failure = host_vector(size), error
-        if "blocks" in use:
-            self._exchange.spread(call, fragment, use["result"], use["blocks"])
+            self._shares[use.result] = host_vector(size)
+            failure = error
+        if use.blocks is not None:
+            self._exchange.spread(call, fragment, use.result, use.blocks)
         if failure is not None:
             raise failure
-        return Message(digests.hex())
+        return digests
 
 
-def relayed(
+def cut_changes(
     parts: Sequence[Part], changes: Sequence[RangeChange]
-) -> tuple[list[list[Any]], dict[int, list[Payload]]]:
-    """Cuts the changes of a fragment into the rows and the data of the job ``apply relayed``."""
-    rows: list[list[Any]] = []
+) -> tuple[list[RelayedChange], dict[int, list[Payload]]]:
+    """Cuts the changes of a fragment into the rows and the data of `Shares.apply_relayed`."""
+    rows: list[RelayedChange] = []
     data: dict[int, list[Payload]] = {}
     for rank, (_, start, stop), _, _ in parts:
         change = next(x for x in changes if x.start <= start < x.stop)
         cut = [x.within(start - change.start, stop - change.start).buffers for x in change.vectors]
-        rows.append([rank, start, stop, change.is_full, [(x.kind, x.block) for x in cut]])
+        formats = [(x.kind, x.block) for x in cut]
+        rows.append(RelayedChange(rank, start, stop, change.is_full, formats))
         data.setdefault(rank, []).extend(part for x in cut for part in (x.scales, x.codes))
     return rows, data
 
 
 def _changes_for(
-    rank: int, rows: Sequence[Sequence[Any]], payloads: Sequence[Payload]
+    rank: int, rows: Sequence[RelayedChange], payloads: Sequence[Payload]
 ) -> Iterator[RangeChange]:
-    """Undoes `relayed` for one rank."""
+    """Undoes `cut_changes` for one rank."""
     data = (memoryview(x) for x in payloads)
     for owner, start, stop, is_full, formats in rows:
         if owner == rank:
             vectors = [
-                Coded(stop - start, Buffers(Kind(kind), block, next(data), next(data)))
+                Coded(stop - start, Buffers(kind, block, next(data), next(data)))
                 for kind, block in formats
             ]
             yield RangeChange(start, stop, is_full, vectors)

@@ -18,7 +18,7 @@ import numpy.typing as npt
 import torch
 import xxhash
 
-from decoupled_diloco.codecs import iter_chunks
+from decoupled_diloco.codecs import Payload, iter_chunks
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.wire import INNER_STATE_CODEC, malformed
 from decoupled_diloco.v1 import synchronizer_pb2 as pb
@@ -30,11 +30,9 @@ from learner_client.checkpoint.transfer import (
     oversized,
 )
 from learner_client.core.progress import ProgressMeter
-from learner_client.island.byte_streams import ByteStream, Windows
+from learner_client.island.byte_streams import ByteStream, Window, Windows
 from learner_client.island.carrier import IslandCarrier
-from learner_client.island.connections import to_text
 from learner_client.island.rpc.calls import Call, Calls
-from learner_client.island.rpc.messages import Message
 from learner_client.island.rpc.star import ROOT_RANK
 from learner_client.model import safetensors_io
 from learner_client.model.buffer_pool import host_vector
@@ -51,12 +49,37 @@ Expect = Callable[[Sequence[Spec], NotedTensors], None]
 """Has the ranks allocate a state. The second argument has its notes, and becomes its handle."""
 
 
-class StateTransfers:
+class _WindowJobs:
     """One rank's jobs on the windows of a state, which is a `ByteStream` in ``calls.held``."""
 
+    def __init__(self, calls: Calls) -> None:
+        self.calls = calls
+        self._shares = calls.held.shares
+        calls.jobs.add(self.read, self.keep, self.write)
+
+    def read(self, call: Call, state: int, windows: Windows) -> Payload:
+        """Returns this rank's window."""
+        return bytes_of(self._shares[state].read(call, windows))
+
+    def keep(self, call: Call, state: int, windows: Windows, number: int) -> bytes:
+        """Keeps this rank's window as the value ``number``, and returns its digest."""
+        self._shares[number] = data = self.read(call, state, windows)
+        return xxhash.xxh3_128_digest(data)
+
+    def write(self, call: Call, state: int, windows: Windows, number: int | None = None) -> None:
+        """Writes this rank's window, which is the value ``number`` or else the call's data."""
+        own = call.data if number is None else [self._shares.pop(number)]
+        data = torch.from_numpy(np.frombuffer(own[0] if own else bytearray(), np.uint8))
+        self._shares[state].write(call, windows, data)
+
+
+class StateTransfers:
+    """Chooses how a state travels to or from a peer. Every rank must create it."""
+
     def __init__(self, calls: Calls, carrier: IslandCarrier) -> None:
-        self._calls, self._carrier, self._shares = calls, carrier, calls.held.shares
-        calls.jobs |= {"read window": self._read, "write window": self._write}
+        self._calls = calls
+        self._carrier = carrier
+        self._jobs = _WindowJobs(calls)
 
     @property
     def max_lanes(self) -> int:
@@ -66,13 +89,13 @@ class StateTransfers:
     def outgoing(self, state: NotedTensors, donate: pb.Donate) -> OutgoingTensors:
         """Returns the transfer of a captured state. For rank 0."""
         if self.max_lanes and donate.max_lanes:
-            return _OutgoingLanes(self._calls, self._carrier, state, donate)
-        return _OutgoingWindows(self._calls, state)
+            return _OutgoingLanes(self._jobs, self._carrier, state, donate)
+        return _OutgoingWindows(self._jobs, state)
 
     def incoming(self, header: pb.RecoverHeader, max_bytes: int, expect: Expect) -> Incoming:
         """Returns the receiver of a peer's state. For rank 0. It raises as `IncomingTensors`."""
         if header.HasField("lanes"):
-            return _IncomingLanes(self._calls, self._carrier, header.lanes, max_bytes, expect)
+            return _IncomingLanes(self._jobs, self._carrier, header.lanes, max_bytes, expect)
         return IncomingTensors(header.encoding, max_bytes, partial(self._buffers, expect))
 
     def _buffers(
@@ -81,23 +104,11 @@ class StateTransfers:
         """Yields rank 0's windows to be filled, and passes each on when it is full."""
         expect(specs, state)
         for [window] in _rounds(_stream_of(self._calls, state).starts[-1], 1, WINDOW_BYTES):
-            buffer = host_vector(window[2] - window[1], torch.uint8)
+            buffer = host_vector(window.stop - window.start, torch.uint8)
             yield buffer.numpy()
-            number, data = self._calls.held.number(state), {ROOT_RANK: [bytes_of(buffer)]}
-            self._calls.run("write window", number, [window], None, data=data)
-
-    def _read(self, call: Call, state: int, windows: Windows, number: int | None) -> Message:
-        """Returns this rank's window, or with ``number`` keeps it and returns its digest."""
-        data = bytes_of(self._shares[state].read(call, windows))
-        if number is None:
-            return Message(data=[data])
-        self._shares[number] = data
-        return Message(xxhash.xxh3_128_hexdigest(data))
-
-    def _write(self, call: Call, state: int, windows: Windows, number: int | None) -> None:
-        own = call.data if number is None else [self._shares.pop(number)]
-        data = torch.from_numpy(np.frombuffer(own[0] if own else bytearray(), np.uint8))
-        self._shares[state].write(call, windows, data)
+            number = self._calls.held.number(state)
+            data = {ROOT_RANK: [bytes_of(buffer)]}
+            self._calls.scatter(data, self._jobs.write, number, [window])
 
 
 def _stream_of(calls: Calls, state: NotedTensors) -> ByteStream:
@@ -109,15 +120,17 @@ def _rounds(num_bytes: int, num_lanes: int, window_bytes: int) -> Iterator[Windo
     """Yields the windows that travel at the same time. Rank i has lane i."""
     starts = iter(range(0, num_bytes, window_bytes))
     while some := list(itertools.islice(starts, num_lanes)):
-        yield [(lane, at, min(at + window_bytes, num_bytes)) for lane, at in enumerate(some)]
+        yield [Window(lane, at, min(at + window_bytes, num_bytes)) for lane, at in enumerate(some)]
 
 
 class _OutgoingWindows(OutgoingTensors):
     """The ranks keep their copies until the end, because the digest takes a pass of its own."""
 
-    def __init__(self, calls: Calls, state: NotedTensors) -> None:
-        stream = _stream_of(calls, state)
-        self._calls, self._state = calls, [state]
+    def __init__(self, jobs: _WindowJobs, state: NotedTensors) -> None:
+        stream = _stream_of(jobs.calls, state)
+        self._jobs = jobs
+        self._calls = jobs.calls
+        self._state = [state]
         specs = [(x.name, x.shape, x.dtype) for x in stream.tensors]
         self._header = safetensors_io.header_of(specs, metadata_for(state.notes))
         self._data_bytes = stream.starts[-1]
@@ -127,10 +140,8 @@ class _OutgoingWindows(OutgoingTensors):
         yield from iter_chunks(self._header)
         for windows in _rounds(self._data_bytes, 1, WINDOW_BYTES):
             for state in list(self._state):
-                replies = self._calls.run(
-                    "read window", self._calls.held.number(state), windows, None
-                )
-                yield from iter_chunks(replies[ROOT_RANK].data[0])
+                replies = self._calls.run(self._jobs.read, self._calls.held.number(state), windows)
+                yield from iter_chunks(replies[ROOT_RANK])
 
     def take_chunks(self) -> Iterator[bytes]:
         return map(bytes, self.slices())
@@ -143,13 +154,13 @@ class _OutgoingLanes(_OutgoingWindows):
     lanes: pb.Lanes
 
     def __init__(
-        self, calls: Calls, carrier: IslandCarrier, state: NotedTensors, donate: pb.Donate
+        self, jobs: _WindowJobs, carrier: IslandCarrier, state: NotedTensors, donate: pb.Donate
     ) -> None:
-        super().__init__(calls, state)
+        super().__init__(jobs, state)
         self._carrier = carrier
         self.lanes = pb.Lanes(
             key=secrets.token_bytes(16),
-            count=min(calls.world_size, donate.max_lanes),
+            count=min(jobs.calls.world_size, donate.max_lanes),
             header_bytes=len(self._header),
             data_bytes=self._data_bytes,
             window_bytes=WINDOW_BYTES,
@@ -164,31 +175,45 @@ class _OutgoingLanes(_OutgoingWindows):
     async def chunks(self, runtime: Runtime) -> AsyncIterator[bytes]:
         for chunk in iter_chunks(self._header):
             yield bytes(chunk)
-        lanes, held = self.lanes, self._calls.held
+        lanes = self.lanes
+        held = self._calls.held
         for windows in _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes):
             data = held.add(Handle())
-            replies = await runtime.offload(partial(self._read, windows, data))
-            yield b"".join(bytes.fromhex(replies[rank].value) for rank, _, _ in windows)
-            await self._carrier.transfer("send window", to_text(lanes), windows, value=data)
+            digests = await runtime.offload(partial(self._read, windows, data))
+            yield b"".join(digests[window.rank] for window in windows)
+            send = self._carrier.connections.send_window
+            await self._calls.transfer_keeping(
+                data, send, self._carrier.member, lanes, windows, held.number(data)
+            )
         yield END
 
-    def _read(self, windows: Windows, data: Handle) -> list[Message]:
+    def _read(self, windows: Windows, data: Handle) -> list[bytes]:
         number = self._calls.held.number
         for state in list(self._state):
-            return self._calls.run("read window", number(state), windows, number(data))
+            return self._calls.run(self._jobs.keep, number(state), windows, number(data))
         raise asyncio.CancelledError  # The donation was given up while this waited for a thread.
 
 
 class _IncomingLanes:
     def __init__(
-        self, calls: Calls, carrier: IslandCarrier, lanes: pb.Lanes, max_bytes: int, expect: Expect
+        self,
+        jobs: _WindowJobs,
+        carrier: IslandCarrier,
+        lanes: pb.Lanes,
+        max_bytes: int,
+        expect: Expect,
     ) -> None:
+        calls = jobs.calls
         if not (0 < lanes.count <= calls.world_size and 0 < lanes.window_bytes <= MAX_WINDOW_BYTES):
             raise malformed(f"a donor offers {lanes.count} lanes of {lanes.window_bytes} bytes")
         self.num_bytes = lanes.header_bytes + lanes.data_bytes
         if self.num_bytes > max_bytes:
             raise oversized(self.num_bytes, max_bytes)
-        self._calls, self._carrier, self._lanes, self._expect = calls, carrier, lanes, expect
+        self._calls = calls
+        self._carrier = carrier
+        self._lanes = lanes
+        self._expect = expect
+        self._jobs = jobs
         self._rounds = _rounds(lanes.data_bytes, lanes.count, lanes.window_bytes)
         self._windows = next(self._rounds, None)
         self._unread = bytearray()
@@ -207,20 +232,24 @@ class _IncomingLanes:
             if (digests := self._read(DIGEST_BYTES * len(windows))) is None:
                 return
             received = self._calls.held.add(Handle())
-            arguments = to_text(self._lanes), windows, digests.hex()
-            await self._carrier.transfer("receive window", *arguments, value=received)
+            number = self._calls.held.number(received)
+            receive = self._carrier.connections.receive_window
+            await self._calls.transfer_keeping(
+                received, receive, self._carrier.member, self._lanes, windows, digests, number
+            )
             await runtime.offload(partial(self._write, windows, received))
             self._windows = next(self._rounds, None)
 
     def _read(self, num_bytes: int) -> bytes | None:
         if len(self._unread) < num_bytes:
             return None
-        data, self._unread = self._unread[:num_bytes], self._unread[num_bytes:]
+        data = self._unread[:num_bytes]
+        self._unread = self._unread[num_bytes:]
         return bytes(data)
 
     def _write(self, windows: Windows, received: Handle) -> None:
         number = self._calls.held.number
-        self._calls.run("write window", number(self._state), windows, number(received))
+        self._calls.run(self._jobs.write, number(self._state), windows, number(received))
 
     def finish(self) -> NotedTensors:
         if self._state is None or self._windows or self._unread != END:

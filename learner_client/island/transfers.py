@@ -73,7 +73,8 @@ def gather(
 
     If ``vector`` is given, that is the range, with the blocks that ``routing`` leaves out.
     """
-    sends, sources = _by_rank(flat, routing.reads), routing.sources
+    sends = _by_rank(flat, routing.reads)
+    sources = routing.sources
     own = sends.pop(rank, None)
     if own is not None and sources.keys() == {rank} and _is_in_order(sources[rank]):
         call.exchange(sends.items(), ())
@@ -99,7 +100,8 @@ def spread(call: Call, rank: int, routing: Routing, vector: Tensor) -> Tensor:
         return _span(vector, own)
     flat = host_vector(size_of(routing.writes), vector.dtype)
     parts = flat.split_with_sizes([_count(x.blocks) for x in routing.inbound])
-    from_owners, from_group = [], []
+    from_owners = []
+    from_group = []
     to_group: list[tuple[int, Tensor]] = []
     for parcel, part in zip(routing.inbound, parts, strict=True):
         if parcel.owner == rank:
@@ -144,7 +146,8 @@ def _by_rank(flat: Tensor, blocks: Blocks) -> dict[int, Tensor]:
 
 
 def _cut(flat: Tensor, blocks: Sequence[Block]) -> list[Tensor]:
-    views, at = [], flat.storage_offset()
+    views = []
+    at = flat.storage_offset()
     for block in blocks:
         views.append(flat.as_strided(block.shape, dense_strides(block.shape), at))
         at += block.num_elements

@@ -1,6 +1,6 @@
 """The transport between the ranks of an island. It knows nothing of fragments or checkpoints.
 
-Rank 0 sends *commands*, which every rank executes:
+Rank 0 sends `commands`, which every rank executes:
 
 - An *order* runs on the training threads (`ranks`).
 - A *call* runs in the background (`calls`). It is either a *job*, which computes, or a *transfer*,

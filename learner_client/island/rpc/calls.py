@@ -18,16 +18,17 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 from decoupled_diloco import machine
 from decoupled_diloco.codecs import Payload
 from decoupled_diloco.errors import DilocoError, Reason
 from decoupled_diloco.rpc.event_loop import loop_factory
 from decoupled_diloco.threads import Thread, thread_pool
+from learner_client.island.rpc.commands import Command, Commands, Request
 from learner_client.island.rpc.frames import decode_error, encode_error, reaching_ranks
 from learner_client.island.rpc.handle_table import HandleTable
-from learner_client.island.rpc.messages import Addressed, Message, Messenger
+from learner_client.island.rpc.messages import Addressed, Messenger
 from learner_client.island.rpc.ranks import Ranks
 from learner_client.island.rpc.replies import Replies
 from learner_client.island.rpc.star import ROOT_RANK
@@ -35,10 +36,12 @@ from learner_client.transport.tasks import cancel
 
 _LOG = logging.getLogger(__name__)
 
+P = ParamSpec("P")
+R = TypeVar("R")
+
 _NUM_THREADS: Final = 2
 """Jobs that run at once on a rank, so that an update need not wait for a push."""
 
-_CANCEL: Final = "cancel"
 _NUMBERS: Final = 1 << 29
 """Call numbers wrap around here, so that their tags fit 31 bits."""
 
@@ -55,11 +58,37 @@ class Call(NamedTuple):
     exchange: Callable[[Addressed, Addressed], None]
 
 
-Job = Callable[..., Message | None]
+Job = Callable[Concatenate[Call, P], R]
 """Takes a `Call` and the arguments. It may raise ``DilocoError`` only after its last exchange."""
 
-Transfer = Callable[..., Coroutine[Any, Any, Any]]
-"""Takes the arguments, and returns a JSON value."""
+Transfer = Callable[P, Coroutine[Any, Any, R]]
+"""Takes the arguments. Unlike a job's, its result may not contain a `Payload`."""
+
+
+class _Envelope(NamedTuple):
+    """A call on its way to the other ranks.
+
+    Attributes:
+        number: names the call in its replies and in the tags of its bytes.
+        request: the fields of a `Request`.
+        num_orders: the orders that a rank must have finished before it starts the call.
+        released: the values that the ranks may free.
+        sizes: the lengths of `Call.data`, by rank in decimal.
+    """
+
+    number: int
+    request: Sequence[Any]
+    num_orders: int
+    released: Sequence[int]
+    sizes: Mapping[str, Sequence[int]]
+
+
+class _Reply(NamedTuple):
+    """A rank's encoded result or error, and the lengths of the payloads that follow it."""
+
+    result: Any = None
+    error: Sequence[Any] | None = None
+    sizes: Sequence[int] = ()
 
 
 class Calls:
@@ -67,24 +96,27 @@ class Calls:
 
     Attributes:
         machines: a number for the machine of each rank.
-        jobs: this rank's function for each job, by name.
-        transfers: this rank's coroutine function for each transfer, by name.
+        jobs: the methods that `run` and `scatter` may name.
+        transfers: the methods that `transfer` and `transfer_keeping` may name.
         held: the values that the calls work on.
         on_close: awaited in this rank's event loop before that ends, if it has run a transfer.
         failure: why the channel broke before it was closed, if it did.
     """
 
     def __init__(self, ranks: Ranks) -> None:
-        self.rank, self.world_size = ranks.rank, ranks.world_size
+        self.rank = ranks.rank
+        self.world_size = ranks.world_size
         _, self.machines = ranks.share_distinct(machine.identity())
-        self.jobs: dict[str, Job] = {}
-        self.transfers: dict[str, Transfer] = {}
+        self.jobs = Commands(num_local=1)
+        self.transfers = Commands()
+        self.transfers.add(self._cancel)
         self.held = HandleTable()
         self.on_close: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.failure: DilocoError | None = None
         with _not_preempting():  # gloo's threads inherit it.
             self._messenger = Messenger(ranks.new_group())
-        self._star, self._replies = ranks.new_star(), Replies(ranks.world_size - 1)
+        self._star = ranks.new_star()
+        self._replies = Replies(ranks.world_size - 1)
         self._timeout_s = ranks.timeout_s
         self._numbers = itertools.count()
         self._sending = threading.Lock()
@@ -134,9 +166,7 @@ class Calls:
 
     # -- on rank 0, in any thread ----------------------------------------------------------
 
-    def run(
-        self, name: str, *arguments: object, data: Mapping[int, Sequence[Payload]] | None = None
-    ) -> list[Message]:
+    def run(self, job: Job[P, R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
         """Runs a job on all ranks, and returns their results by rank. It blocks.
 
         The caller must keep the handles of the values that the job uses until this returns.
@@ -144,52 +174,70 @@ class Calls:
         Raises:
             DilocoError: the first rank's error, or ``UNAVAILABLE`` if a rank is lost.
         """
-        data = data or {}
+        return self.scatter({}, job, *args, **kwargs)
+
+    def scatter(
+        self,
+        data: Mapping[int, Sequence[Payload]],
+        job: Job[P, R],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> list[R]:
+        """Like `run`, and each rank gets its entry of ``data`` as `Call.data`."""
+        command = self.jobs.find(job)
+        messenger = self._messenger
+        own_error = None
         with self._watching():
-            number, answers = self._post(name, arguments, data)
-            tag, messenger = _data_tag(number), self._messenger
+            number, answers = self._post(command.encode(args, kwargs), data)
+            tag = _data_tag(number)
             sent = [messenger.send(rank, tag, x) for rank, x in data.items() if rank != ROOT_RANK]
-            replies = [self._run_job(number, name, arguments, data.get(ROOT_RANK, ()))]
-            for rank, (value, sizes) in enumerate(answers.result(self._timeout_s), start=1):
-                replies.append(Message(value, messenger.receive(rank, tag, sizes)))
+            try:
+                own = job(self._make_call(number, data.get(ROOT_RANK, ())), *args, **kwargs)
+            except DilocoError as error:
+                own_error = encode_error(error, self.rank)  # The replies must still be taken.
+            replies = [_Reply(*x) for x in answers.result(self._timeout_s)]
+            payloads = [messenger.receive(rank, tag, x.sizes) for rank, x in enumerate(replies, 1)]
             for each in sent:
                 each.wait()
-        return _results(replies)
+        if own_error is not None:
+            raise decode_error(own_error)
+        return [own, *map(partial(_decode_reply, command), replies, payloads)]
 
-    async def transfer(self, name: str, *arguments: object, keep: object = None) -> list[Any]:
-        """Runs a transfer on all ranks, on rank 0 in the current loop. It raises as `run`.
+    async def transfer(
+        self, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> list[R]:
+        """Runs a transfer on all ranks, on rank 0 in the current loop. It raises as `run`."""
+        return await self.transfer_keeping(None, transfer, *args, **kwargs)
 
-        Args:
-            name: the transfer.
-            *arguments: JSON values.
-            keep: the handles of the values that it uses. They outlast a cancellation.
-        """
+    async def transfer_keeping(
+        self, handle: object, transfer: Transfer[P, R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> list[R]:
+        """Like `transfer`, and keeps a handle until all ranks reply, even after a cancellation."""
+        command = self.transfers.find(transfer)
         with self._watching():
-            number, answers = self._post(name, arguments, {}, keep)
+            number, answers = self._post(command.encode(args, kwargs), {}, handle)
         try:
-            own = await self.transfers[name](*arguments)
+            own = await transfer(*args, **kwargs)
             with self._watching():
-                others = [Message(value) for value, _ in await asyncio.wrap_future(answers)]
-            return [own, *(x.value for x in _results(others))]
+                replies = await asyncio.wrap_future(answers)
+            return [own, *(_decode_reply(command, _Reply(*x), []) for x in replies)]
         finally:
             if not answers.done():
                 with contextlib.suppress(DilocoError), self._watching():
-                    self._post(_CANCEL, [number], {})
+                    self._post(self.transfers.find(self._cancel).encode([number], {}), {})
 
     def _post(
-        self,
-        name: str,
-        arguments: Sequence[object],
-        data: Mapping[int, Sequence[Payload]],
-        keep: object = None,
+        self, request: Request, data: Mapping[int, Sequence[Payload]], keep: object = None
     ) -> tuple[int, Future[list[Any]]]:
         with self._sending:
             if self._is_closed:
                 raise self.failure or DilocoError(Reason.UNAVAILABLE, "the island has left")
-            number, released = next(self._numbers) % _NUMBERS, self.held.take_released()
+            number = next(self._numbers) % _NUMBERS
+            released = self.held.take_released()
             answers = self._replies.expect(number, keep)
-            sizes = {rank: list(map(len, x)) for rank, x in data.items()}
-            self._star.send((number, name, arguments, self._num_orders, released, sizes))
+            sizes = {str(rank): list(map(len, x)) for rank, x in data.items()}
+            self._star.send(_Envelope(number, request, self._num_orders, released, sizes))
         self.held.drop(released)
         return number, answers
 
@@ -199,31 +247,34 @@ class Calls:
         for _ in range(_NUM_THREADS):
             self._start(self._work)
         with contextlib.suppress(RuntimeError, OSError):  # Either end has closed or died.
-            for _, request in self._star.arrivals():
-                if not self._dispatch(request):
+            for _, fields in self._star.arrivals():
+                if not self._dispatch(_Envelope(*fields)):
                     break
         for _ in range(_NUM_THREADS):
             self._queue.put(None)
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._stopped.set)
 
-    def _dispatch(self, request: Sequence[Any]) -> bool:
-        number, name, arguments, num_orders, released, sizes = request
+    def _dispatch(self, envelope: _Envelope) -> bool:
+        """Starts a call once the earlier orders are done. Returns False if the channel closed."""
+        number = envelope.number
+        request = Request(*envelope.request)
         with self._changed:
-            self._changed.wait_for(lambda: self._num_orders >= num_orders or self._is_closed)
+            self._changed.wait_for(
+                lambda: self._num_orders >= envelope.num_orders or self._is_closed
+            )
             if self._is_closed:
                 return False
-        self.held.drop(released)
-        if name in self.jobs:
-            own = sizes.get(str(self.rank), ())
+        self.held.drop(envelope.released)
+        if request.name in self.jobs.by_name:
+            own = envelope.sizes.get(str(self.rank), ())
             data = self._messenger.receive(ROOT_RANK, _data_tag(number), own)
-            run = partial(self._run_job, number, name, arguments, data)
-            self._queue.put(lambda: self._reply(number, run()))
+            self._queue.put(partial(self._run_job, number, request, data))
             return True
         if self._loop is None:
             self._loop = (loop_factory() or asyncio.new_event_loop)()
             self._start(self._run_loop)
-        self._loop.call_soon_threadsafe(self._begin_transfer, number, name, arguments)
+        self._loop.call_soon_threadsafe(self._begin_transfer, number, request)
         return True
 
     def _work(self) -> None:
@@ -232,11 +283,28 @@ class Calls:
                 work()
             del work  # It refers to the bytes of the request.
 
-    def _reply(self, number: int, reply: Message) -> None:
+    def _run_job(self, number: int, request: Request, data: Sequence[Payload]) -> None:
+        command = self.jobs.by_name[request.name]
+        try:
+            result = command.execute(request, self._make_call(number, data))
+        except DilocoError as error:
+            self._send_error(number, error)
+        else:
+            self._send_result(number, command, result)
+
+    def _send_result(self, number: int, command: Command, result: object) -> None:
         with contextlib.suppress(DilocoError), self._watching():
+            payloads: list[Payload] = []
+            encoded = command.reply.encode(result, payloads)
             with self._sending:
-                self._star.send((number, (reply.value, list(map(len, reply.data)))))
-            self._messenger.send(ROOT_RANK, _data_tag(number), reply.data).wait()
+                self._star.send((number, _Reply(encoded, sizes=list(map(len, payloads)))))
+            self._messenger.send(ROOT_RANK, _data_tag(number), payloads).wait()
+
+    def _send_error(self, number: int, error: Exception) -> None:
+        if not isinstance(error, DilocoError):
+            _LOG.error("rank %d: a transfer failed", self.rank, exc_info=error)
+        with contextlib.suppress(DilocoError), self._watching(), self._sending:
+            self._star.send((number, _Reply(error=encode_error(error, self.rank))))
 
     def _run_loop(self) -> None:
         async def serve() -> None:
@@ -251,42 +319,29 @@ class Calls:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(serve())
 
-    def _begin_transfer(self, number: int, name: str, arguments: Sequence[Any]) -> None:
-        if name == _CANCEL:
-            if (task := self._running.get(arguments[0])) is not None:
-                task.cancel()
-            self._reply(number, Message())
-            return
+    def _begin_transfer(self, number: int, request: Request) -> None:
+        command = self.transfers.by_name[request.name]
 
         def reply(task: asyncio.Task[Any]) -> None:
             del self._running[number]
             error = DilocoError(Reason.UNAVAILABLE, "cancelled") if task.cancelled() else None
             if (caught := error or task.exception()) is None:
-                result = Message([None, task.result()])
+                self._send_result(number, command, task.result())
             else:
                 assert isinstance(caught, Exception), "others end the loop"
-                result = self._failed(caught)
-            self._reply(number, result)
+                self._send_error(number, caught)
 
-        self._running[number] = asyncio.create_task(self.transfers[name](*arguments))
+        self._running[number] = asyncio.create_task(command.execute(request))
         self._running[number].add_done_callback(reply)
+
+    async def _cancel(self, number: int) -> None:
+        if (task := self._running.get(number)) is not None:
+            task.cancel()
 
     # -- shared ----------------------------------------------------------------------------
 
-    def _run_job(
-        self, number: int, name: str, arguments: Sequence[object], data: Sequence[Payload]
-    ) -> Message:
-        call = Call(data, partial(self._messenger.exchange, _data_tag(number) + 1))
-        try:
-            result = self.jobs[name](call, *arguments) or Message()
-        except DilocoError as error:
-            return self._failed(error)
-        return Message([None, result.value], result.data)
-
-    def _failed(self, error: Exception) -> Message:
-        if not isinstance(error, DilocoError):
-            _LOG.error("rank %d: a transfer failed", self.rank, exc_info=error)
-        return Message([encode_error(error, self.rank), None])
+    def _make_call(self, number: int, data: Sequence[Payload]) -> Call:
+        return Call(data, partial(self._messenger.exchange, _data_tag(number) + 1))
 
     @contextlib.contextmanager
     def _watching(self) -> Iterator[None]:
@@ -305,7 +360,8 @@ class Calls:
 
     def _disconnect(self) -> None:
         with self._changed:
-            was_closed, self._is_closed = self._is_closed, True
+            was_closed = self._is_closed
+            self._is_closed = True
             self._changed.notify_all()
         if not was_closed:
             self._star.disconnect()
@@ -357,8 +413,7 @@ def _data_tag(number: int) -> int:
     return 2 * number
 
 
-def _results(replies: Sequence[Message]) -> list[Message]:
-    for reply in replies:
-        if reply.value[0] is not None:
-            raise decode_error(reply.value[0])
-    return [Message(reply.value[1], reply.data) for reply in replies]
+def _decode_reply(command: Command, reply: _Reply, payloads: list[Payload]) -> Any:  # noqa: ANN401
+    if reply.error is not None:
+        raise decode_error(reply.error)
+    return command.reply.decode(reply.result, payloads)

@@ -39,9 +39,9 @@ class HandleTable:
         """Returns the number by which the ranks know a handle's value."""
         return self._numbers[id(handle)]
 
-    def numbers(self, **handles: object) -> dict[str, int]:
-        """Returns the `number` of each handle that is not None."""
-        return {name: self.number(x) for name, x in handles.items() if x is not None}
+    def number_or_none(self, handle: object | None) -> int | None:
+        """Like `number`, for an optional value."""
+        return None if handle is None else self.number(handle)
 
     def take_released(self) -> list[int]:
         """Returns the values whose handles are gone. The caller must have all ranks `drop` them."""

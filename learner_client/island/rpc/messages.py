@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -21,13 +21,6 @@ _NEVER_SENT: Final = (1 << 31) - 1
 
 Addressed = Iterable[tuple[int, Tensor]]
 """Tensors, each after the rank at the other end. Both ends list theirs in the same order."""
-
-
-class Message(NamedTuple):
-    """A JSON value, and bytes that are too many for JSON."""
-
-    value: Any = None
-    data: Sequence[Payload] = ()
 
 
 class Sending(NamedTuple):

@@ -12,7 +12,7 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 import torch.distributed as dist
 import xxhash
@@ -21,6 +21,7 @@ from decoupled_diloco import open_files
 from decoupled_diloco.errors import DilocoError, Reason, UsageError
 from decoupled_diloco.threads import Thread
 from learner_client.core.rank_table import RankTable, V, split_row
+from learner_client.island.rpc.commands import Commands, Request
 from learner_client.island.rpc.frames import (
     decode_error,
     encode_error,
@@ -32,11 +33,16 @@ from learner_client.island.rpc.frames import (
 )
 from learner_client.island.rpc.star import ROOT_RANK, Star
 
+P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
 GROUP_NAME: Final = "diloco"
 """Describes the island's own process groups."""
+
+_RETURN: Final = "return"
+_RAISE: Final = "raise"
+"""These two end the orders of one `Ranks.on_root`. No handler can have their names."""
 
 _HEAD_BYTES: Final = 512
 """Sharing frames up to this size takes one collective. Longer ones take two."""
@@ -53,7 +59,7 @@ class Ranks:
         world_size: number of ranks.
         timeout_s: seconds to wait for another rank.
         group: carries the commands' tensors.
-        orders: the handler that the other ranks run for each command, by name.
+        orders: the methods that `run` and `order` may name.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -63,12 +69,14 @@ class Ranks:
                 "an Island needs a process group: start with torchrun and call "
                 "torch.distributed.init_process_group() first; or use Learner in one process",
             )
-        self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.world_size = dist.get_world_size()
         self.timeout_s = timeout_s
         open_files.raise_limit()  # Each other rank takes up to five sockets.
         self.group = self.new_group()
         self._star = self.new_star()
-        self.orders: dict[str, Callable[..., object]] = {"wait": lambda: None}
+        self.orders = Commands(has_reply=False)
+        self.orders.add(_keep_waiting)
         # During the join, the background thread also sends commands, for seeding and recovery.
         self._lock = threading.Lock()
         self._are_listening = False
@@ -199,27 +207,37 @@ class Ranks:
         except Exception as error:
             with (
                 contextlib.suppress(DilocoError),
-                self.order("raise", encode_error(error, self.rank)),
+                self._sending(Request(_RAISE, {"error": encode_error(error, self.rank)})),
             ):
                 self._are_listening = False
             raise
-        with self.order("return", result):
+        with self._sending(Request(_RETURN, {"result": result})):
             self._are_listening = False
         return result
 
-    @contextlib.contextmanager
-    def order(self, name: str, *arguments: object) -> Iterator[None]:
-        """Makes the other ranks call ``orders[name]`` while rank 0 runs the ``with`` block.
+    def run(self, handler: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls one of `orders` on all ranks, and returns rank 0's result. See `order`."""
+        with self.order(handler, *args, **kwargs):
+            return handler(*args, **kwargs)
+
+    def order(
+        self, handler: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> contextlib.AbstractContextManager[None]:
+        """Makes the other ranks call one of `orders` while rank 0 runs the ``with`` block.
 
         Use it inside `on_root`. The block may raise a ``DilocoError`` only if all ranks raise it,
         as they do in `on_each`.
         """
+        return self._sending(self.orders.find(handler).encode(args, kwargs))
+
+    @contextlib.contextmanager
+    def _sending(self, request: Request) -> Iterator[None]:
         with self._lock:
             if not self._are_listening:
                 raise DilocoError(Reason.UNAVAILABLE, "the ranks are out of step; restart them")
             try:
                 with reaching_ranks():
-                    self._star.send([name, *arguments])
+                    self._star.send(request)
                 yield
             except BaseException as error:
                 if not isinstance(error, DilocoError) or error.reason is Reason.UNAVAILABLE:
@@ -229,13 +247,13 @@ class Ranks:
     def _run_commands(self) -> object:
         while True:
             with reaching_ranks():
-                name, *arguments = self._star.receive(ROOT_RANK)
-            if name == "return":
-                return arguments[0]
-            if name == "raise":
-                raise decode_error(arguments[0])
+                request = Request(*self._star.receive(ROOT_RANK))
+            if request.name == _RETURN:
+                return request.arguments["result"]
+            if request.name == _RAISE:
+                raise decode_error(request.arguments["error"])
             try:
-                self.orders[name](*arguments)
+                self.orders.by_name[request.name].execute(request)
             except DilocoError as error:
                 # Rank 0 raises every other error too, and decides how to handle it.
                 if error.reason is Reason.UNAVAILABLE:
@@ -248,8 +266,7 @@ class Ranks:
         def send_keep_alives() -> None:
             with contextlib.suppress(DilocoError):  # The next command raises it again.
                 while not done.wait(self.timeout_s / 8):
-                    with self.order("wait"):
-                        pass
+                    self.run(_keep_waiting)
 
         thread = Thread(target=send_keep_alives, name="island-wait", daemon=True)
         thread.start()
@@ -269,3 +286,7 @@ class Ranks:
         with reaching_ranks():
             dist.all_gather([tensor_of(x) for x in frames], tensor_of(frame), self.group)
         return frames
+
+
+def _keep_waiting() -> None:
+    """Does nothing. The arrival of this order restarts a rank's timeout."""

@@ -57,7 +57,8 @@ class Star:
 
     def send(self, value: object) -> None:
         """Sends a value on all connections. A broken one does not stop the others."""
-        frame, failure = frame_of(value), None
+        frame = frame_of(value)
+        failure = None
         for each in self._sockets.values():
             try:
                 each.sendall(frame, socket.MSG_NOSIGNAL)

@@ -501,9 +501,10 @@ def wait_long() -> int:
         while len(received) < 2:
             time.sleep(0.01)
 
-    ranks._star.send, ranks.orders["wait"] = listen, lambda: received.append(["wait"])
+    ranks._star.send = listen
+    ranks.orders.by_name["_keep_waiting"].execute = received.append
     ranks.on_root(wait, may_wait=True)
-    return received.count(["wait"])
+    return sum(request.name == "_keep_waiting" for request in received)
 
 
 def join_with_buffers(kind: str, address: str) -> list:
