@@ -122,6 +122,11 @@ def check_names(names: Collection[object]) -> None:
             )
 
 
+def rank_name(name: str) -> tuple[int, int]:
+    """Returns the key by which views sort evaluations: losses, then totals, then their parts."""
+    return (0, len(name)) if "loss" in name.lower() else (1, name.count("/"))
+
+
 def averaged(curve: Curve, most: int) -> Curve:
     """Joins neighbouring points into their mean, so that at most ``most`` remain."""
     return curve if len(curve) <= most else _means(curve, _width(curve, most))

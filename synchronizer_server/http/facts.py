@@ -14,7 +14,7 @@ from decoupled_diloco.fault_points import wall
 from decoupled_diloco.rpc.plain import to_plain
 from decoupled_diloco.storage.curve_files import rows_of
 from decoupled_diloco.v1 import admin_pb2
-from decoupled_diloco.values.curves import Curves
+from decoupled_diloco.values.curves import Curves, rank_name
 from synchronizer_server.election.leadership import Leadership
 from synchronizer_server.http.history import History
 from synchronizer_server.http.metrics import Exposition, Source
@@ -87,7 +87,8 @@ def sample(sources: Sources) -> Callable[[], bytes]:
             "shares": remembered.shares,
             "losses": [(x.global_step, x.value) for x in curves.losses],
             "evaluations": [
-                {"name": name, "points": rows_of(x)} for name, x in curves.evaluations.items()
+                {"name": name, "points": rows_of(curves.evaluations[name])}
+                for name in sorted(curves.evaluations, key=rank_name)
             ],
             "events": [dataclasses.asdict(x) for x in remembered.events],
         }

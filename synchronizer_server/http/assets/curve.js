@@ -1,13 +1,14 @@
 // A curve: plain SVG, redrawn when the points or the page width change.
 
-import { count, loss as lossText } from "./format.js";
+import { count, loss as lossText, scientific } from "./format.js";
 
 const SVG = "http://www.w3.org/2000/svg";
 const HEIGHT = 240;
-const EDGE = { left: 52, right: 14, top: 14, bottom: 26 };
+const EDGE = { right: 14, top: 14, bottom: 26 };
+const LABEL = { gap: 8, character: 7.5 }; // pixels
 // Learners and evaluators may report extreme values, which must not break or hang the drawing.
 const LARGEST = 1e100;
-const SMALLEST_SPAN = 1e-6;
+const SMALLEST_SPAN = 1e-6; // relative to the largest value
 
 function node(name, attributes, text) {
   const made = document.createElementNS(SVG, name);
@@ -23,21 +24,34 @@ function unitOf(low, high, wanted) {
   return [1, 2, 5, 10].find((factor) => factor * power >= raw) * power;
 }
 
-// Returns the tick values and their number of decimal places.
 function ticks(low, high, wanted) {
   const unit = unitOf(low, high, wanted);
   const found = [];
-  for (let i = Math.ceil(low / unit); i * unit <= high + unit * 1e-9; i += 1) found.push(i * unit);
-  return { found, digits: Math.max(0, -Math.floor(Math.log10(unit))) };
+  const first = Math.ceil(low / unit - 1e-9);
+  for (let i = first; i * unit <= high + unit * 1e-9; i += 1) found.push(i * unit);
+  return found;
+}
+
+// Returns the ticks of the vertical axis, each with a label that tells it from its neighbours.
+function labelTicks(low, high) {
+  const exponent = (value) => Math.floor(Math.log10(Math.abs(value)) + 1e-9);
+  const last = exponent(unitOf(low, high, 4));
+  const first = exponent(Math.max(-low, high));
+  const label = (value) => {
+    if (first >= -3 && first < 5) return value.toFixed(Math.max(0, -last));
+    return value ? scientific(value, Math.max(0, exponent(value) - last)) : "0";
+  };
+  return ticks(low, high, 4).map((value) => [value, label(value)]);
 }
 
 // Returns the range of the values, widened if it is too small to divide.
-function span(values) {
+function span(values, leastHalf = 0) {
   const low = Math.min(...values);
   const high = Math.max(...values);
   const largest = Math.max(Math.abs(low), Math.abs(high));
-  if (high - low > Math.max(SMALLEST_SPAN, largest * SMALLEST_SPAN)) return [low, high];
-  const half = Math.max(largest * 0.05, 0.5);
+  if (largest < 1 / LARGEST) return [-0.5, 0.5];
+  if (high - low > largest * SMALLEST_SPAN) return [low, high];
+  const half = Math.max(largest * 0.05, leastHalf);
   return [low - half, high + half];
 }
 
@@ -70,16 +84,18 @@ export function draw(svg, all, empty) {
     );
     return;
   }
-  const [firstStep, lastStep] = span(points.map((point) => point[0]));
+  const [firstStep, lastStep] = span(points.map((point) => point[0]), 0.5);
   const [low, high] = rounded(span(points.map((point) => point[1])));
-  const inner = { width: width - EDGE.left - EDGE.right, height: HEIGHT - EDGE.top - EDGE.bottom };
-  const x = (value) => EDGE.left + ((value - firstStep) / (lastStep - firstStep)) * inner.width;
+  const labels = labelTicks(low, high);
+  const left = LABEL.gap + LABEL.character * Math.max(3, ...labels.map(([, text]) => text.length));
+  const inner = { width: width - left - EDGE.right, height: HEIGHT - EDGE.top - EDGE.bottom };
+  const x = (value) => left + ((value - firstStep) / (lastStep - firstStep)) * inner.width;
   const y = (value) => EDGE.top + (1 - (value - low) / (high - low)) * inner.height;
   const bottom = HEIGHT - EDGE.bottom;
   const path = points.map(([s, loss]) => `${x(s).toFixed(1)},${y(loss).toFixed(1)}`).join(" ");
   const ends = [x(points[0][0]).toFixed(1), x(last[0]).toFixed(1)];
   svg.replaceChildren(
-    ...axes({ x, y, width, low, high, firstStep, lastStep }),
+    ...axes({ x, y, width, left, labels, firstStep, lastStep }),
     node("polygon", { points: `${ends[0]},${bottom} ${path} ${ends[1]},${bottom}`, class: "area" }),
     node("polyline", { points: path, class: "line" }),
     node("circle", { cx: ends[1], cy: y(last[1]).toFixed(1), r: 4, class: "dot" }),
@@ -88,17 +104,16 @@ export function draw(svg, all, empty) {
   point(svg, chart.pointed);
 }
 
-function axes({ x, y, width, low, high, firstStep, lastStep }) {
+function axes({ x, y, width, left, labels, firstStep, lastStep }) {
   const parts = [];
-  const losses = ticks(low, high, 4);
-  for (const value of losses.found) {
+  for (const [value, label] of labels) {
     const at = y(value).toFixed(1);
     parts.push(
-      node("line", { x1: EDGE.left, x2: width - EDGE.right, y1: at, y2: at, class: "grid" }),
-      node("text", { x: EDGE.left - 8, y: at, class: "loss-tick" }, lossText(value, losses.digits)),
+      node("line", { x1: left, x2: width - EDGE.right, y1: at, y2: at, class: "grid" }),
+      node("text", { x: left - LABEL.gap, y: at, class: "loss-tick" }, label),
     );
   }
-  for (const value of ticks(firstStep, lastStep, width < 480 ? 3 : 6).found) {
+  for (const value of ticks(firstStep, lastStep, width < 480 ? 3 : 6)) {
     if (!Number.isInteger(value) || value < 0) continue;
     parts.push(
       node("text", { x: x(value).toFixed(1), y: HEIGHT - 7, class: "step-tick" }, count(value)),

@@ -38,8 +38,14 @@ export function duration(seconds) {
 
 export const step = (seconds) => (seconds < 10 ? `${seconds.toFixed(3)} s` : duration(seconds));
 
-export const loss = (value, digits = 3) =>
-  Math.abs(value) < 1e5 ? value.toFixed(digits) : value.toExponential(1);
+export const scientific = (value, digits) => value.toExponential(digits).replace("e+", "e");
+
+// Shows `digits` decimal places, or that many significant digits of a very small or large value.
+export function loss(value, digits = 3) {
+  const magnitude = Math.abs(value);
+  const isPlain = !value || (magnitude >= 0.01 && magnitude < 1e5);
+  return isPlain ? value.toFixed(digits) : scientific(value, digits - 1);
+}
 
 export const dash = (value, text) =>
   value === null || value === undefined ? "-" : text(value);

@@ -72,7 +72,10 @@ document.addEventListener("visibilitychange", () => {
   if (document.hidden) source?.close();
   else connect();
 });
-window.addEventListener("resize", () => seen && show(seen));
+const redraw = () => seen && show(seen);
+window.addEventListener("resize", redraw);
+byId("fold").addEventListener("toggle", redraw);
+byId("filter").addEventListener("input", redraw);
 
 connect();
 setInterval(watch, 500);

@@ -1,14 +1,14 @@
 // Renders one status frame, the object at /status.json, into the page's sections.
 
-import { draw } from "./curve.js";
+import { showEvaluations, showLosses } from "./charts.js";
 import { byId, figures, fill, make, setText, setTitle, setTone, table } from "./dom.js";
-import { isHealthy, learnersTone, live, showHealth } from "./health.js";
+import { learnersTone, live, showHealth } from "./health.js";
 import { showLearners } from "./learners.js";
 import { showShards } from "./shards.js";
 import { showSites } from "./sites.js";
 import { showSources } from "./sources.js";
 import {
-  count, cut, dash, duration, loss, names, percent, plural, size, step, tally,
+  count, cut, dash, duration, names, percent, plural, size, step, tally,
 } from "./format.js";
 
 const MOST_FRAGMENTS = 512;
@@ -130,9 +130,11 @@ function paceFigures(seen, status) {
 
 function showWarnings(_, status) {
   byId("warnings").hidden = !status.warnings.length;
+  // Only a few lines show without scrolling, so those that are still open come first.
+  const ordered = [...status.warnings].reverse().sort((a, b) => a.resolved - b.resolved);
   fill(
     byId("warning-list"),
-    [...status.warnings].reverse().map((x) => [`${x.reason} ${x.subject}`, x]),
+    ordered.map((x) => [`${x.reason} ${x.subject}`, x]),
     () => make("li"),
     (line, warning) => {
       const notes = [`global step ${count(warning.global_step)}`];
@@ -154,59 +156,13 @@ function showWaits(_, status) {
     byId("wait-list"),
     waits.map((wait) => [wait.subject, wait]),
     () => make("li"),
-    (line, wait) => setText(line, `${wait.subject}: ${waitText(wait)}`),
+    (line, wait) => setText(line, `${wait.subject === "seed" ? "start" : wait.subject}: ${waitText(wait)}`),
   );
 }
 
 function waitText(wait) {
   const detail = wait.detail ? `: ${cut(wait.detail)}` : "";
   return `${wait.reason}${detail} (${duration(wait.seconds)})`;
-}
-
-// The median over the training learners' recent steps; undefined if none reports a loss.
-function recentLoss(status) {
-  const losses = status.learners.filter(isHealthy).map((x) => x.recent_loss).filter(Number.isFinite);
-  return losses.sort((a, b) => a - b)[losses.length >> 1];
-}
-
-function newChart() {
-  const chart = make("div", "chart");
-  const svg = document.createElementNS(byId("loss").namespaceURI, "svg");
-  svg.setAttribute("class", "curve");
-  svg.setAttribute("role", "img");
-  chart.append(make("h2"), make("p", "note"), svg);
-  return chart;
-}
-
-function showEvaluations(seen) {
-  const parent = byId("evaluations");
-  const entries = seen.evaluations.map((curve) => [curve.name, curve]);
-  fill(parent, entries, newChart, (chart, { name, points }) => {
-    const [title, note, svg] = chart.children;
-    const [at, tokens, value] = points.at(-1);
-    const shown = value === null ? "not finite" : loss(value, 4);
-    setText(title, name);
-    setText(note, `${shown} for the shared model at global step ${count(at)}, after ${count(tokens)} tokens`);
-    setTone(note, value === null ? BAD : "");
-    svg.setAttribute("aria-label", `${name}: ${note.textContent}`);
-  });
-  // Each chart takes room from the others, so they are drawn once all are there.
-  seen.evaluations.forEach(({ points }, i) => {
-    const finite = points.filter((x) => x[2] !== null).map(([at, , value]) => [at, value]);
-    draw(parent.children[i].lastChild, finite, "no finite value yet");
-  });
-}
-
-function showLosses(seen, status) {
-  const last = seen.losses.at(-1);
-  setText(
-    byId("loss-note"),
-    last
-      ? `${loss(recentLoss(status) ?? last[1], 4)} nats per token at global step ` +
-          `${count(last[0])}, the median of the learners' recent steps`
-      : "shown once learners contribute and report a loss",
-  );
-  draw(byId("loss"), seen.losses, "no losses yet");
 }
 
 function wanted(round, status) {

@@ -1,10 +1,14 @@
 // The table of data sources, with their shares of the merged samples and their epochs.
 
-import { byId, table } from "./dom.js";
+import { byId, setText, table } from "./dom.js";
 import { count, percent } from "./format.js";
 
+const MOST_SOURCES = 30;
+
+const nameOf = (source) => source.name || "(unnamed)";
+
 const columns = [
-  { name: "source", text: (source) => source.name || "(unnamed)" },
+  { name: "source", text: nameOf },
   {
     name: "share",
     what: "of all samples that are merged or skipped",
@@ -16,8 +20,18 @@ const columns = [
   { name: "length", number: true, text: (source) => (source.length ? count(source.length) : "endless") },
 ];
 
+// A small source is the first to be repeated, and the last to get a row.
+function describeRest(sources) {
+  const most = sources.reduce((a, b) => (b.epochs > a.epochs ? b : a));
+  const rest = `the largest shares; ${count(sources.length - MOST_SOURCES)} more are in status.json`;
+  return most.epochs ? `${rest}; most epochs: ${nameOf(most)}, ${most.epochs.toFixed(2)}` : rest;
+}
+
 export function showSources(_, status) {
   const sources = status.data?.sources ?? [];
   byId("source-section").hidden = !sources.length;
-  table(byId("source-head"), byId("sources"), columns, sources.map((source) => [source.name, source]));
+  const areMany = sources.length > MOST_SOURCES;
+  const shown = areMany ? [...sources].sort((a, b) => b.share - a.share).slice(0, MOST_SOURCES) : sources;
+  table(byId("source-head"), byId("sources"), columns, shown.map((source) => [source.name, source]));
+  setText(byId("sources-note"), areMany ? describeRest(sources) : "");
 }

@@ -63,6 +63,14 @@ def shows(selector: str, text: str) -> str:
     return f"document.querySelector({selector!r}).textContent.includes({json.dumps(text)})"
 
 
+async def unfold(tab: Tab, num_charts: int, wanted: str = "") -> None:
+    """Opens the further evaluations, types into their filter, and waits for so many charts."""
+    await tab.ask("document.querySelector('#fold').open = true")
+    await tab.ask("document.querySelector('#filter').select()")
+    await tab.send("Input.insertText", text=wanted)
+    await tab.until(f"document.querySelectorAll('#folded .chart').length === {num_charts}")
+
+
 async def test_the_page_shows_the_fleet_updates_and_runs_no_learner_markup(
     tmp_path: Path, tab: Tab
 ) -> None:
@@ -91,7 +99,7 @@ async def test_the_page_shows_the_fleet_updates_and_runs_no_learner_markup(
         assert tab.problems == [], "no error, no dialog, nothing that the policy had to refuse"
 
 
-async def test_the_page_leads_with_the_evaluations_and_shows_names_as_text(
+async def test_the_page_draws_the_evaluations_and_shows_names_as_text(
     tmp_path: Path, tab: Tab
 ) -> None:
     async with shown(tmp_path, **fleet_of(1)) as (fleet, viewer):
@@ -107,16 +115,70 @@ async def test_the_page_leads_with_the_evaluations_and_shows_names_as_text(
                     term=1, global_step=step, num_tokens=64 * step, values=values
                 )
             )
-        await tab.until(
-            shows("main > :first-child", "2.5000 for the shared model at global step 8")
-        )
-        charts = "[...document.querySelectorAll('#evaluations .chart')]"
+        await tab.until(shows("#evaluations", "2.5000 for the shared model at global step 8"))
+        assert await tab.text("#folded-names") == f"not finite: {HOSTILE}"
+        await unfold(tab, 1)
+        charts = "[...document.querySelectorAll(':is(#evaluations, #folded) .chart')]"
         drawn = "x => [x.firstChild.textContent, x.querySelector('.line').points.length]"
-        assert await tab.ask(f"{charts}.map({drawn})") == [[HOSTILE, 7], ["held-out loss", 8]]
-        assert "not finite" in await tab.text("#evaluations .note")
+        assert await tab.ask(f"{charts}.map({drawn})") == [
+            ["Evaluation: held-out loss", 8],
+            [f"Evaluation: {HOSTILE}", 7],
+        ]
+        assert "not finite" in await tab.text("#folded .note")
         assert 'diloco_evaluation{figure="held-out loss"} 2.5' in (await viewer.get("metrics"))[1]
         keep("curves", await tab.picture())
         assert tab.problems == []
+
+
+@pytest.mark.parametrize("num_metrics", [60, pytest.param(512, marks=pytest.mark.release)])
+async def test_many_metrics_leave_the_first_screen_to_the_health_of_the_run(
+    tmp_path: Path, tab: Tab, num_metrics: int
+) -> None:
+    async with shown(tmp_path, **fleet_of(2)) as (fleet, viewer):
+        learners = await fleet.seeded("a", "b")
+        for step in (1, 2, 3):
+            await round_of(fleet, *learners)
+            await fleet.committed_is(step)
+            values = {f"arc_{i}/accuracy": step / (i + 4) for i in range(num_metrics - 3)}
+            values |= {"loss": 4 / step, "rate": step * 1e-7, "flops": 1e12 + step * 1e9}
+            await fleet.admin.RecordEvaluation(
+                admin_pb2.RecordEvaluationRequest(term=1, global_step=step, values=values)
+            )
+        for i in range(12):
+            fleet.engine.deps.warnings.warn(Reason.FRESH_STATE, f"learner-{i}", "a remedy; " * 9)
+        await tab.set_screen(1280, 900)
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#evaluations", "Evaluation: loss"))
+        for part in ("#progress", "#warning-list", "#loss", "#evaluations svg", "#learners"):
+            box = f"document.querySelector({part!r}).getBoundingClientRect()"
+            assert 0 < await tab.ask(f"{box}.bottom") <= 900, part
+        await unfold(tab, min(num_metrics - 1, 60))
+        keep("many-metrics", await tab.picture())
+        ticks = "[...document.querySelectorAll('#folded .loss-tick')]"
+        for name, highest in (("rate", 3e-7), ("flops", 1.003e12)):
+            await unfold(tab, 1, name)
+            await tab.until(shows("#folded h2", name))
+            labels = await tab.ask(f"{ticks}.map(x => x.textContent)")
+            assert float(labels[-1]) == highest
+            assert len(set(labels)) == len(labels) > 2
+            assert await tab.ask(f"{ticks}.every(x => x.getBBox().x >= 0)"), "no digit is cut off"
+        assert tab.problems == []
+
+
+@pytest.mark.release
+async def test_of_many_sources_the_page_shows_the_largest_and_the_most_repeated(
+    tmp_path: Path, tab: Tab
+) -> None:
+    status = admin_pb2.GetStatusResponse(role="following", state="following")
+    for i in range(1000):
+        status.data.sources.add(name=f"source-{i}", share=i / 5e5, length=9, epochs=7 / (i + 1))
+    async with shown(tmp_path, **fleet_of(1)) as (_, viewer):
+        viewer.board.follower_status = lambda: status
+        viewer.board.follow()
+        await tab.open(viewer.page.url)
+        await tab.until(shows("#sources-note", "970 more are in status.json"))
+        assert await tab.text("#sources th") == "source-999"
+        assert "most epochs: source-0, 7.00" in await tab.text("#sources-note")
 
 
 async def test_the_page_shows_each_sources_share_and_epochs(tmp_path: Path, tab: Tab) -> None:
