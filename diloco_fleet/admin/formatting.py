@@ -17,7 +17,14 @@ def duration(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
+def loss_text(value: float) -> str:
+    """Formats a loss, as in ``2.345``, ``3e-07`` or ``1.25e+12``."""
+    return f"{value:.3f}" if 0.01 <= abs(value) < 1e5 else f"{value:.3g}"
+
+
 def wait_text(wait: admin_pb2.Wait) -> str:
     """Describes a wait: its subject, duration and reason."""
+    if wait.subject == "seed" and wait.reason in ("learners", "seeder"):
+        return f"starting: {wait.detail} ({duration(wait.seconds)})"
     detail = f": {wait.detail}" if wait.detail else ""
     return f"{wait.subject} has waited {duration(wait.seconds)}, {wait.reason}{detail}"

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import grpc
@@ -45,10 +45,12 @@ class Layout:
     Attributes:
         num_parameters: trainable parameters, tied ones once.
         num_fragments: fragments, P.
+        sync_interval: H, which the first join settles along with the layout.
     """
 
     num_parameters: int
     num_fragments: int
+    sync_interval: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,6 +207,7 @@ class StatusClient:
         return Layout(
             num_parameters=sum(math.prod(tensor.shape) for tensor in run.tensors),
             num_fragments=built.num_fragments,
+            sync_interval=run.settings.sync_interval,
         )
 
     def sync_interval(self) -> int:

@@ -12,10 +12,11 @@ from decoupled_diloco.storage.curve_files import decode_curves, rows_of
 from decoupled_diloco.storage.files import storage_errors, write_file
 from decoupled_diloco.storage.records import read_file
 from decoupled_diloco.storage.store_format import CURVES_FILE, group_name
-from decoupled_diloco.values.curves import Curve, Curves
+from decoupled_diloco.values.curves import Curve, Curves, rank_name
 from diloco_fleet.report.plots import new_figure, plot_text, save_figure
 
 PLOT: Final = "curves.png"
+_MAX_PLOTTED: Final = 12
 _LARGEST: Final = 1e100
 """Matplotlib cannot scale an axis to the largest floats."""
 
@@ -44,9 +45,10 @@ def read_curves(paths: Iterable[Path]) -> Curves:
 
 
 def named(curves: Curves) -> dict[str, Curve]:
-    """Returns every curve by its title, the evaluations first."""
-    titled = {f"evaluation {name}": curve for name, curve in curves.evaluations.items()}
-    return titled | ({"training loss": curves.losses} if curves.losses else {})
+    """Returns every curve by its title, the losses first."""
+    names = sorted(curves.evaluations, key=rank_name)
+    titled = {f"evaluation {name}": curves.evaluations[name] for name in names}
+    return ({"training loss": curves.losses} if curves.losses else {}) | titled
 
 
 def curve_figures(curves: Mapping[str, Curve]) -> list[tuple[str, str]]:
@@ -62,7 +64,7 @@ def curve_figures(curves: Mapping[str, Curve]) -> list[tuple[str, str]]:
 
 
 def write_curves(curves: Curves, folder: Path) -> None:
-    """Writes ``curves.png``, and ``curve_points.json`` with every point.
+    """Writes ``curves.png`` with the first curves, and ``curve_points.json`` with all.
 
     Raises:
         DilocoError: DISK_FULL or STORAGE_FAILED.
@@ -70,10 +72,13 @@ def write_curves(curves: Curves, folder: Path) -> None:
     titled = named(curves)
     points = {title: rows_of(curve) for title, curve in titled.items()}
     write_file(folder / "curve_points.json", json.dumps(points, ensure_ascii=False) + "\n")
-    num_columns = min(len(titled), 2)
-    num_rows = math.ceil(len(titled) / num_columns)
+    plotted = list(titled.items())[:_MAX_PLOTTED]
+    num_columns = min(len(plotted), 2)
+    num_rows = math.ceil(len(plotted) / num_columns)
     figure = new_figure(9, 3.2 * num_rows)
-    for number, (title, curve) in enumerate(titled.items(), 1):
+    if len(plotted) < len(titled):
+        figure.suptitle(f"{len(plotted)} of {len(titled)} curves; curve_points.json has all")
+    for number, (title, curve) in enumerate(plotted, 1):
         axes = figure.add_subplot(num_rows, num_columns, number)
         values = [x.value if abs(x.value) < _LARGEST else math.nan for x in curve]
         axes.plot([x.global_step for x in curve], values, marker="." if len(curve) < 64 else "")

@@ -14,6 +14,7 @@ from typing import Any
 from decoupled_diloco.telemetry.blocks import RoundBlock, StepBlock
 from decoupled_diloco.telemetry.waits import Waits, WaitTime
 from decoupled_diloco.values.curves import Curve
+from decoupled_diloco.values.work import Work
 from diloco_fleet.report.data_ledger import DataLedger, compute_ledger
 from diloco_fleet.report.goodput import measure_stepping
 from diloco_fleet.report.lineage import (
@@ -99,6 +100,8 @@ class Report:
         sites: the sites that learners or relays have named.
         work: what became of the fleet's work.
         work_by_learner: the same by learner id.
+        tokens_overwritten: like ``tokens_merged``, those that updates replaced.
+        tokens_discarded: likewise, those lost to long delays, missed rounds and crashes.
     """
 
     run_id: str
@@ -144,6 +147,8 @@ class Report:
     sites: tuple[SiteFigures, ...] = ()
     work: WorkShares | None = None
     work_by_learner: Mapping[str, WorkShares] = field(default_factory=dict)
+    tokens_overwritten: int = 0
+    tokens_discarded: int = 0
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the content of ``report.json``."""
@@ -164,19 +169,17 @@ def compute_report(
     rounds = final_blocks(metrics.round_blocks, leaderships(metrics))
     num_bytes = _count_bytes(metrics.round_blocks)
     num_stepped, layout = sum(x.num_tokens for x in _steps(metrics)), _layout(metrics)
-    tokens, tokens_merged = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
-    seed, last = _first_and_last_evaluation(metrics.evaluations)
+    tokens = _tokens(metrics, rounds, num_stepped, max(layout[1], 1))
     restarts, warnings = count_restarts(metrics), run_warnings(metrics)
     work, work_by_learner = work_shares(metrics)
     return Report(
         run_id=run_id,
         outcome=outcome,
-        evaluation_loss_before=seed.loss if seed else None,
-        evaluation_loss_after=last.loss if last else None,
-        evaluation_accuracy=last.accuracy if last else None,
-        evaluation_global_step=last.global_step if last else None,
-        tokens=tokens,
-        tokens_merged=tokens_merged,
+        **_evaluation_fields(metrics.evaluations),
+        tokens=tokens.trained,
+        tokens_merged=tokens.merged,
+        tokens_overwritten=tokens.overwritten,
+        tokens_discarded=tokens.discarded,
         rounds=rounds[-1].global_step if rounds else 0,
         rounds_lost=count_lost_rounds(metrics),
         goodput=stepping.goodput if stepping else None,
@@ -213,9 +216,9 @@ def compute_report(
 
 def _tokens(
     metrics: RunMetrics, rounds: Sequence[RoundBlock], num_stepped: int, num_fragments: int
-) -> tuple[int, int]:
-    """Returns the trained and the merged tokens; those of the journals without an account."""
-    journaled = num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments)
+) -> Work:
+    """Returns the trained tokens and their fates; those of the journals without an account."""
+    journaled = Work(num_stepped, round(sum(entry.tokens for entry in rounds) / num_fragments))
     return token_counts(metrics, num_fragments) or journaled
 
 
@@ -310,12 +313,16 @@ def _layout(metrics: RunMetrics) -> tuple[int, int]:
     return 0, len({*earlier, *(entry.fragment for entry in metrics.rounds)})
 
 
-def _first_and_last_evaluation(
-    evaluations: Sequence[Evaluation],
-) -> tuple[Evaluation | None, Evaluation | None]:
-    """The evaluation of the seed, and that of the newest published copy."""
+def _evaluation_fields(evaluations: Sequence[Evaluation]) -> dict[str, Any]:
+    """Returns the report's fields on the initial weights and on the newest published copy."""
     seed = next((entry for entry in evaluations if entry.global_step == 0), None)
-    return seed, max(evaluations, key=lambda entry: entry.global_step, default=None)
+    last = max(evaluations, key=lambda entry: entry.global_step, default=None)
+    return {
+        "evaluation_loss_before": seed.loss if seed else None,
+        "evaluation_loss_after": last.loss if last else None,
+        "evaluation_accuracy": last.accuracy if last else None,
+        "evaluation_global_step": last.global_step if last else None,
+    }
 
 
 def _participation(rounds: Sequence[RoundBlock]) -> float | None:

@@ -17,23 +17,39 @@ from diloco_fleet.report.data_ledger import DataLedger, count_samples
 from diloco_fleet.report.figures import Report
 from diloco_fleet.report.markdown import code_span, escaped
 from diloco_fleet.report.sites import SiteFigures
-from diloco_fleet.report.work import WorkShares
+from diloco_fleet.report.verdict import judge_run
 from diloco_fleet.run_files import RunFiles
 
 _MAX_PROBLEMS_IN_TERMINAL: Final = 5
+_MAX_EVALUATIONS: Final = 4
+_MAX_OPEN_LINES: Final = 24
+
+_AWAITED: Final = {
+    "learners": "the first learner",
+    "seeder": "the initial weights",
+    "startup": "the other learners to start",
+    "grace": "slower learners",
+    "pulling": "pushes",
+    "merging": "its arithmetic",
+    "persist": "the disk",
+    "replica": "the standby",
+    "earlier_round": "earlier rounds",
+    "claims": "learners to reclaim their data",
+}
+"""Words for the wait reasons whose codes do not explain themselves."""
 
 _DEFINITIONS: Final = f"""\
 - **loss**: mean over held-out data in nats per token, of the published copy (what all learners
   share), before the first round and after the last one. An image counts as one token.
 - **training loss** (of a user's command): mean of the losses that the script reported in the first
   and in the last twentieth of its inner steps.
-- **window**: from the beginning of the fleet's first inner step to the last committed round; for
-  a run that was resumed, the sum over its sessions.
+- **training time**: from the beginning of the fleet's first inner step to the last committed round;
+  for a run that was resumed, the sum over its sessions.
 - **goodput**: time that the learners spent in inner steps, divided by planned learners times
-  window. A step lasts from the end of the previous one, including the pause of `--pace`. After a
+  training time. A step lasts from the end of the previous one, with the pause of `--pace`. After a
   process start, or a gap of more than {GAP_FACTOR:g} median steps, it counts only its own duration,
   capped at one median step.
-- **uptime**: share of the window in which at least one learner was in an inner step.
+- **uptime**: share of the training time in which at least one learner was in an inner step.
 - **participation**: contributors over live learners, both summed over all rounds.
 - **measured H**: inner steps between two merges of one fragment, mean over all contributions.
 - **rounds lost**: rounds that a learner applied and that are not on the final lineage: a version
@@ -49,13 +65,11 @@ _DEFINITIONS: Final = f"""\
   fragments. Bytes down count every watcher, the evaluator too.
 - **step overhead**: time inside `learner.step` beyond the user's own step, over all inner steps;
   its share is of the whole loop.
-- **work**: the leader's account of each step in each fragment, since the initial weights and up to
-  the last round. A step is merged, overwritten in the ordinary delay between a push and its update,
-  or discarded by a longer delay, a missed round or a crash.
-- **tokens**, **tokens merged**: the totals of that account, the latter over the number of
-  fragments. The shares of **work** leave out the steps after a fragment's last round, so in a short
-  run the merged share is above their ratio.
-- **tokens per second**: the tokens in the learners' journals over the window, pauses included.
+- **tokens**: the leader's account since the initial weights, as the mean over the fragments. A
+  trained token is merged, overwritten in the ordinary delay between a push and its update, or
+  discarded by a longer delay, a missed round or a crash. Those that were trained after a fragment's
+  last round are still awaiting one, which matters only in a short run.
+- **tokens per second**: the tokens in the learners' journals over the training time.
 - **data** (where it is leased): a sample is merged once it has reached a fragment and can reach no
   further one; open samples were on lease, or waited for a new holder, when the run ended. Samples
   are given back and trained again if their learner died or left, or if its work was discarded.
@@ -91,9 +105,12 @@ def _plain(value: object) -> object:
 
 def markdown(report: Report) -> str:
     """Returns the content of ``report.md``."""
+    verdict, *reasons = judge_run(report)
     parts = [
-        f"# Run {escaped(report.run_id)}\n\nOutcome: {escaped(report.outcome)}.\n",
+        f"# Run {escaped(report.run_id)}\n\n**{verdict}**\n",
+        "".join(f"- {escaped(reason)}\n" for reason in reasons),
         _problems(report),
+        "## Figures\n",
         markdown_table(
             ("figure", "value"), [(escaped(k), escaped(v)) for k, v in _figures(report)]
         ),
@@ -102,42 +119,43 @@ def markdown(report: Report) -> str:
         "![Learning rates](learning_rate.png)\n" if report.has_learning_rates else "",
         _contributions(report),
         _work(report),
-        _sources(report),
         _sites(report),
         _waits(report),
         _leadership(report),
         _sample(report),
-        f"## How the figures are computed\n\n{_DEFINITIONS}",
+        _all_evaluations(report),
+        _sources(report),
+        _section("How the figures are computed", _DEFINITIONS),
         _settings(report),
     ]
     return "\n".join(part for part in parts if part)
 
 
 def summary_lines(report: Report) -> list[str]:
-    """Returns the figures that a terminal shows at the end of a run."""
+    """Returns the verdict and the figures that a terminal shows at the end of a run."""
     shown = report.problems[:_MAX_PROBLEMS_IN_TERMINAL]
     figures = [*_figures(report), *(("problem", problem) for problem in shown)]
     if num_more := len(report.problems) - len(shown):
         figures.append(("more problems", f"{num_more} in report.md"))
     width = max(len(name) for name, _ in figures)
-    return [f"{name:<{width}}  {printable(value)}" for name, value in figures]
+    verdict, *reasons = judge_run(report)
+    rows = (f"{name:<{width}}  {value}" for name, value in figures)
+    return [printable(line) for line in (verdict, *(f"  {x}" for x in reasons), *rows)]
 
 
 def _figures(report: Report) -> list[tuple[str, str]]:
     overhead, accuracy = report.step_overhead, report.evaluation_accuracy
     return [
-        *curve_figures(report.evaluations),
         *_losses(report),
+        *_first_evaluations(report),
         *([] if accuracy is None else [("evaluation accuracy", _share(accuracy))]),
-        ("tokens", f"{report.tokens:,}"),
-        ("tokens merged", f"{report.tokens_merged:,}"),
-        *([] if report.work is None else [("work", _fates(report.work))]),
+        *_tokens(report),
         ("tokens per second", _number(report.tokens_per_second)),
         ("rounds", f"{report.rounds:,}"),
         ("rounds lost", f"{report.rounds_lost:,}"),
         ("goodput", _share(report.goodput, " of the learners' time was spent in steps")),
         ("uptime", _share(report.uptime)),
-        ("window", _number(report.window_s, "s")),
+        ("training time", _number(report.window_s, "s")),
         ("participation", _share(report.participation)),
         ("measured H", _measured_h(report)),
         ("bytes per parameter per sync", _number(report.bytes_per_parameter_per_sync)),
@@ -235,11 +253,43 @@ def _contributions(report: Report) -> str:
     )
 
 
-def _fates(work: WorkShares) -> str:
-    return (
-        f"{work.merged:.1%} merged, {work.overwritten:.1%} overwritten, "
-        f"{work.discarded:.1%} discarded"
-    )
+def _tokens(report: Report) -> list[tuple[str, str]]:
+    """Returns the trained tokens, and their fates, which add up to them."""
+    fates = {
+        "merged": report.tokens_merged,
+        "overwritten": report.tokens_overwritten,
+        "discarded": report.tokens_discarded,
+    }
+    rest = "not merged" if report.work is None else "awaiting a round"
+    fates[rest] = max(report.tokens - sum(fates.values()), 0)
+    total = max(sum(fates.values()), 1)
+    rows = [
+        (f"tokens {fate}", f"{count:,} ({count / total:.1%})")
+        for fate, count in fates.items()
+        if count or fate == "merged"
+    ]
+    return [("tokens trained", f"{report.tokens:,}"), *rows]
+
+
+def _first_evaluations(report: Report) -> list[tuple[str, str]]:
+    rows = curve_figures(report.evaluations)
+    if num_more := len(rows[_MAX_EVALUATIONS:]):
+        return [*rows[:_MAX_EVALUATIONS], ("more evaluations", f"{num_more} in report.md")]
+    return rows
+
+
+def _all_evaluations(report: Report) -> str:
+    rows = [(escaped(title), text) for title, text in curve_figures(report.evaluations)]
+    if len(rows) <= _MAX_EVALUATIONS:
+        return ""
+    return _section("Evaluations", markdown_table(("curve", "values"), rows))
+
+
+def _section(title: str, body: str) -> str:
+    """Returns a section, which a viewer folds if it is long."""
+    if body.count("\n") > _MAX_OPEN_LINES:
+        body = f"<details><summary>Show</summary>\n\n{body}\n</details>\n"
+    return f"## {title}\n\n{body}"
 
 
 def _work(report: Report) -> str:
@@ -248,7 +298,8 @@ def _work(report: Report) -> str:
         for name, x in report.work_by_learner.items()
     ]
     names = ("learner", "tokens", "merged", "overwritten", "discarded")
-    return f"## Work\n\n{markdown_table(names, rows)}" if rows else ""
+    note = "These shares leave out the tokens that are awaiting a round."
+    return _section("Work", f"{note}\n\n{markdown_table(names, rows)}") if rows else ""
 
 
 def _sources(report: Report) -> str:
@@ -263,7 +314,7 @@ def _sources(report: Report) -> str:
         for x in report.sources
     ]
     names = ("source", "share", "epochs", "merged or skipped", "given back")
-    return f"## Data sources\n\n{markdown_table(names, rows)}" if rows else ""
+    return _section("Data sources", markdown_table(names, rows)) if rows else ""
 
 
 def _sites(report: Report) -> str:
@@ -288,7 +339,11 @@ def _megabytes(num_bytes: int) -> str:
 
 
 def _waited(report: Report) -> str:
-    return ", ".join(f"{_number(x.total_s, 's')} for {x.reason}" for x in report.waits) or "-"
+    texts = [
+        f"{_number(round(x.total_s, 1), 's')} for {_AWAITED.get(x.reason, x.reason)}"
+        for x in report.waits
+    ]
+    return ", ".join(texts) or "-"
 
 
 def _waits(report: Report) -> str:
@@ -348,7 +403,7 @@ def _sample(report: Report) -> str:
 
 
 def _settings(report: Report) -> str:
-    parts = ["## Settings\n", "A script's own arguments to its learner are not shown.\n"]
+    parts = ["A script's own arguments to its learner are not shown.\n"]
     for section, values in report.settings.items():
         cells = {name: code_span(value) for name, value in values.items()}
         used = report.num_fragments
@@ -356,4 +411,4 @@ def _settings(report: Report) -> str:
             cells["num_fragments"] = f"`{used}` (the model does not fill {values['num_fragments']})"
         rows = [(code_span(name), cell) for name, cell in cells.items()]
         parts.append(f"### {section}\n\n" + markdown_table(("setting", "value"), rows))
-    return "\n".join(parts)
+    return _section("Settings", "\n".join(parts))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 
 from decoupled_diloco.values.work import Work
 from diloco_fleet.report.records import RunMetrics
@@ -28,12 +29,14 @@ def work_shares(metrics: RunMetrics) -> tuple[WorkShares | None, dict[str, WorkS
     return _shares(total), {name: _shares(x) for name, x in account.items()}
 
 
-def token_counts(metrics: RunMetrics, num_fragments: int) -> tuple[int, int] | None:
-    """Returns the fleet's trained and merged tokens; None without an account."""
+def token_counts(metrics: RunMetrics, num_fragments: int) -> Work | None:
+    """Returns the fleet's tokens, each fate as a mean over the fragments; None if unrecorded."""
     if not (account := _newest_account(metrics).values()):
         return None
-    num_merged = sum(x.merged for x in account)
-    return sum(x.trained for x in account), round(num_merged / num_fragments)
+    trained, *fates = map(sum, zip(*account, strict=True))
+    # Rounding the running sums keeps the fates from adding up to more than was trained.
+    bounds = [round(x / num_fragments) for x in accumulate(fates, initial=0)]
+    return Work(trained, *(stop - start for start, stop in pairwise(bounds)))
 
 
 def _newest_account(metrics: RunMetrics) -> dict[str, Work]:

@@ -10,27 +10,48 @@ from typing import Final
 from rich.console import Console, ConsoleOptions, RenderResult
 
 from decoupled_diloco.v1 import admin_pb2
+from decoupled_diloco.values.curves import rank_name
 from diloco_fleet.view.learner_table import literal
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
+_MAX_FURTHER: Final = 4
+
+Named = Sequence[tuple[str, Sequence[admin_pb2.CurvePoint]]]
+"""Curves with their titles. Each has at least one point."""
 
 
 @dataclass(frozen=True, slots=True)
 class CurveLines:
-    """Renders the curves as bars, where the terminal's encoding has them."""
+    """Renders curves as bars, where the terminal's encoding has them, and counts those left out."""
 
-    curves: admin_pb2.Curves
+    curves: Named
+    num_more: int = 0
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         yield from map(literal, _lines(self.curves, is_ascii=options.ascii_only))
+        if self.num_more:
+            yield literal(f"the status page and `diloco report` have {self.num_more} more", "dim")
 
 
-def _lines(curves: admin_pb2.Curves, *, is_ascii: bool) -> list[str]:
-    """Returns the evaluations and the training loss, each with its first and its newest value."""
-    named = [(f"evaluation {x.name}", x.points) for x in curves.evaluations]
-    named = [
-        (name, points) for name, points in (*named, ("training loss", curves.losses)) if points
-    ]
+def rank_evaluations(curves: admin_pb2.Curves) -> Named:
+    """Returns the evaluations, with the losses first."""
+    ranked = sorted(curves.evaluations, key=lambda x: rank_name(x.name))
+    return [(f"evaluation {x.name}", x.points) for x in ranked if x.points]
+
+
+def split_curves(curves: admin_pb2.Curves) -> tuple[CurveLines, CurveLines]:
+    """Returns the training loss with the first evaluation, and then a few further evaluations."""
+    evaluations = rank_evaluations(curves)
+    training: Named = [("training loss", curves.losses)] if curves.losses else []
+    further = evaluations[1:]
+    return (
+        CurveLines([*training, *evaluations[:1]]),
+        CurveLines(further[:_MAX_FURTHER], num_more=len(further[_MAX_FURTHER:])),
+    )
+
+
+def _lines(named: Named, *, is_ascii: bool) -> list[str]:
+    """Returns a line for each curve, with its first and its newest value."""
     width = max((len(name) for name, _ in named), default=0)
     return [
         f"{name:<{width}}  {points[0].value:.5g} "

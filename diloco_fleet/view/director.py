@@ -84,7 +84,7 @@ class Director:
             self.journal.record(
                 "layout",
                 f"the model has {layout.num_parameters:,} parameters in {layout.num_fragments} "
-                "fragments",
+                f"fragments, each merged every H = {layout.sync_interval} inner steps",
                 num_parameters=layout.num_parameters,
                 num_fragments=layout.num_fragments,
             )

@@ -13,6 +13,7 @@ from rich.text import Text
 
 from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.formatting import loss_text
 
 _STATE_STYLES: Final = {
     "live": "green", "expected": "yellow", "disconnected": "yellow", "gone": "red", "left": "dim",
@@ -127,7 +128,7 @@ def _numbers(learner: admin_pb2.LearnerStatus, restarts: int) -> dict[str, str |
     rest = learner.dropped + learner.refused
     return {
         "step": f"{learner.local_step:,}",
-        "loss": f"{shown_loss(learner):.3f}" if learner.HasField("loss") else "-",
+        "loss": loss_text(shown_loss(learner)) if learner.HasField("loss") else "-",
         "tokens/s": f"{learner.tokens_per_second:,.0f}",
         # A learner that has left no longer applies updates.
         "behind": "-" if learner.state in _HAS_LEFT else str(learner.versions_behind),

@@ -1,4 +1,4 @@
-"""Renders the live view of a fleet as a table, or as one line for plain output."""
+"""Renders the live view of a fleet for a terminal."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from rich.text import Text
 from decoupled_diloco.config.fields import with_unit
 from decoupled_diloco.config.spellings import TOKENS
 from decoupled_diloco.protocol import UNNEGOTIATED
-from decoupled_diloco.text import printable
 from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.admin.formatting import duration, wait_text
 from diloco_fleet.admin.status import LEADING, Seen, find_leader
 from diloco_fleet.report.records import Evaluation
-from diloco_fleet.view.curve_lines import CurveLines
+from diloco_fleet.view.curve_lines import split_curves
 from diloco_fleet.view.data_view import data_lines
-from diloco_fleet.view.learner_table import LearnerTable, literal, natural, shown_loss, size
+from diloco_fleet.view.health_line import render_health
+from diloco_fleet.view.learner_table import LearnerTable, literal, natural, size
 from diloco_fleet.view.site_lines import site_line
 from diloco_fleet.view.warning_lines import warning_lines
 
@@ -111,25 +111,30 @@ class Eta:
 
 
 def render(scene: Scene) -> RenderableType:
-    """Renders the scene as a headline, the learner table and status lines."""
+    """Renders the scene with its health first, because a terminal cuts off the last lines."""
     status = scene.status
     if status is None:
         waiting = Text("waiting for the synchronizer to answer", style="dim")
         return Group(_headline(scene), waiting, process_table(scene.processes or {}))
     parts: list[RenderableType] = [_headline(scene), _progress(status, scene.eta_s)]
-    parts.append(CurveLines(status.curves))
+    # A standby knows no learners, and an old answer says nothing about the present.
+    if status.role in ("", LEADING) and not scene.missed:
+        parts.append(render_health(status, has_standby=len(scene.synchronizers) > 1))
+    losses, further_curves = split_curves(status.curves)
+    parts.append(losses)
+    if scene.evaluation is not None and not status.curves.evaluations:
+        parts.append(Text(evaluation_text(scene.evaluation)))
+    parts.append(LearnerTable(status, scene.processes or {}))
+    parts += [literal(line, "yellow") for line in warning_lines(status)]
+    parts.append(further_curves)
     parts += [literal(line) for line in leadership_lines(scene.synchronizers)]
     parts += [literal(line) for line in version_lines(status, scene.synchronizers)]
     parts += [literal(line) for line in shard_lines(status.shards)]
     parts += [literal(line) for line in _other_shard_lines(status, scene.synchronizers)]
     if scene.pages:
         parts.append(Text(pages_line(scene.pages)))
-    parts.append(LearnerTable(status, scene.processes or {}))
     parts += [literal(site_line(site)) for site in status.sites]
     parts += [literal(line) for line in _round_lines(status)]
-    if scene.evaluation is not None and not status.curves.evaluations:
-        parts.append(Text(_evaluation_text(scene.evaluation)))
-    parts += [literal(line, "yellow") for line in warning_lines(status)]
     return Group(*parts)
 
 
@@ -180,7 +185,7 @@ def shard_text(shard: admin_pb2.ShardStatus) -> str:
 
 def _headline(scene: Scene) -> Text:
     text = Text.assemble(literal(scene.run_id, "bold"), f"  {scene.address}")
-    states = [_phase(scene), scene.status.state if scene.status else ""]
+    states = [shown_phase(scene), scene.status.state if scene.status else ""]
     text.append("  " + ", ".join(dict.fromkeys(state for state in states if state)))
     if scene.missed:
         text.append(
@@ -239,7 +244,7 @@ def version_lines(status: admin_pb2.GetStatusResponse, synchronizers: Sequence[S
     return [f"protocol {latest}; older versions in use: {', '.join(older)}"] if older else []
 
 
-def _phase(scene: Scene) -> str:
+def shown_phase(scene: Scene) -> str:
     """Returns the supervisor's phase, or ``starting`` until the synchronizer first answers."""
     return "starting" if scene.status is None and scene.phase in _RUNNING else scene.phase
 
@@ -260,7 +265,7 @@ def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> Rende
     total = status.total_global_steps
     counts = f"global step {status.global_step}" + (f" / {total}" if total else "")
     done = status.global_step
-    if tokens := _tokens_text(status):
+    if tokens := tokens_text(status):
         counts += f"   {tokens}"
         done = status.num_tokens
         total = status.total_tokens
@@ -275,7 +280,7 @@ def _progress(status: admin_pb2.GetStatusResponse, eta_s: float | None) -> Rende
     return row
 
 
-def _tokens_text(status: admin_pb2.GetStatusResponse) -> str:
+def tokens_text(status: admin_pb2.GetStatusResponse) -> str:
     """Returns the progress of a run with ``total_tokens``, which only its leader knows."""
     if not status.total_tokens or status.role != LEADING:
         return ""
@@ -336,49 +341,10 @@ def _totals(totals: admin_pb2.Totals) -> list[str]:
     ]
 
 
-def _evaluation_text(evaluation: Evaluation) -> str:
+def evaluation_text(evaluation: Evaluation) -> str:
+    """Describes a result of the shipped trainer's evaluator."""
     accuracy = "" if evaluation.accuracy is None else f", accuracy {evaluation.accuracy:.1%}"
     return (
         f"held-out loss {evaluation.loss:.4f} nats per token at global step "
         f"{evaluation.global_step}{accuracy}"
     )
-
-
-def plain_line(scene: Scene) -> str:
-    """Returns the scene as one line without colours or control characters."""
-    status = scene.status
-    if status is None:
-        return f"{_phase(scene)}: waiting for the synchronizer to answer"
-    total = f"/{status.total_global_steps}" if status.total_global_steps else ""
-    parts = [f"global step {status.global_step}{total}"]
-    if tokens := _tokens_text(status):
-        parts.append(tokens)
-    if scene.eta_s is not None:
-        parts.append(f"about {duration(scene.eta_s)} to go")
-    live = [learner for learner in status.learners if learner.state == "live"]
-    # When all have finished, their last losses stay.
-    shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
-    losses = [shown_loss(learner) for learner in shown if learner.HasField("loss")]
-    parts.append(f"live {len(live)}/{len(status.learners)}")
-    if stalled := [x.learner_id for x in live if x.stalled_seconds]:
-        parts.append(f"stalled: {', '.join(stalled)}")
-    if quarantined := [x.learner_id for x in live if x.quarantine]:
-        parts.append(f"in quarantine: {', '.join(quarantined)}")
-    if losses:
-        parts.append(f"loss {sum(losses) / len(losses):.3f}")
-    if scene.evaluation is not None:
-        evaluation = scene.evaluation
-        parts.append(f"held-out loss {evaluation.loss:.3f} at {evaluation.global_step}")
-    elif first := next((x for x in status.curves.evaluations if x.points), None):
-        newest = first.points[-1]
-        parts.append(f"evaluation {first.name} {newest.value:.4g} at {newest.global_step}")
-    parts.append(f"tokens/s {sum(learner.tokens_per_second for learner in live):,.0f}")
-    parts += leadership_lines(scene.synchronizers)[:1]
-    if status.shards:
-        parts.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")
-    if status.sites:
-        parts.append(f"sites relayed {sum(x.relayed for x in status.sites)}/{len(status.sites)}")
-    if scene.missed:
-        parts.append(f"synchronizer unreachable for {duration(scene.away_s)}")
-    parts += [wait_text(wait) for wait in status.waits if wait.seconds >= 1.0]
-    return printable(" | ".join(parts))

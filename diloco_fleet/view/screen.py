@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 import time
 from collections.abc import Callable
 from typing import Final
@@ -11,12 +10,11 @@ from rich.console import Console
 from rich.live import Live
 
 from decoupled_diloco.text import printable
-from diloco_fleet.view.live import Scene, plain_line, render
+from diloco_fleet.view.live import Scene, render
+from diloco_fleet.view.plain_lines import note_lines, progress_line
 
 TABLE_INTERVAL_S: Final = 0.5
 LINE_INTERVAL_S: Final = 10.0
-_COLUMNS: Final = 100
-_INDENT: Final = " " * len("00:00:00 ")
 
 
 class TableScreen:
@@ -50,6 +48,7 @@ class LineScreen:
 
     def __init__(self, write: Callable[[str], None]) -> None:
         self._write = write
+        self._notes: list[str] = []
         self._due = 0.0
 
     def __enter__(self) -> LineScreen:
@@ -63,28 +62,21 @@ class LineScreen:
         self._write_stamped(printable(message))
 
     def tick(self, scene: Callable[[], Scene]) -> None:
-        """Writes the progress when the interval is over."""
-        if time.monotonic() >= self._due:
-            self._due = time.monotonic() + LINE_INTERVAL_S
-            self._write_stamped(f"\n{_INDENT}".join(_fitted(plain_line(scene()))))
+        """Writes the progress when the interval is over, and the notes that have changed."""
+        if time.monotonic() < self._due:
+            return
+        self._due = time.monotonic() + LINE_INTERVAL_S
+        current = scene()
+        notes = note_lines(current)
+        for line in (progress_line(current), *(x for x in notes if x not in self._notes)):
+            self._write_stamped(line)
+        self._notes = notes
 
     def _write_stamped(self, text: str) -> None:
         try:
             self._write(f"{time.strftime('%H:%M:%S')} {text}")
         except BrokenPipeError:
             self._write = lambda _: None
-
-
-def _fitted(line: str) -> list[str]:
-    """Breaks a line between its parts, and within a part only if that alone is too long."""
-    width = _COLUMNS - len(_INDENT)
-    lines: list[str] = []
-    for part in line.split(" | "):
-        if lines and len(joined := f"{lines[-1]} | {part}") <= width:
-            lines[-1] = joined
-        else:
-            lines += textwrap.wrap(part, width, break_on_hyphens=False)
-    return lines
 
 
 Screen = TableScreen | LineScreen

@@ -15,7 +15,8 @@ from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.plots import plot_losses
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.view.live import Scene, plain_line, render
+from diloco_fleet.view.live import Scene, render
+from diloco_fleet.view.plain_lines import note_lines
 
 NAMES = (
     "rack[/b]", "node[a1]", "eu:cloud:1", "lr$LR_$SEED", "<img/src=x>", "`<b>`", "a|b", "_a_*b*",
@@ -36,7 +37,7 @@ def test_terminal_shows_the_name(name):
     console = Console(file=io.StringIO(), width=200)
     console.print(render(scene))
     assert console.file.getvalue().count(spelled(name)) == 3
-    assert spelled(name) in plain_line(scene)
+    assert spelled(name) in note_lines(scene)[0]
 
 
 @pytest.mark.parametrize("name", NAMES)

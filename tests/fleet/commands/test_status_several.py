@@ -20,7 +20,8 @@ from decoupled_diloco.rpc.wire import tensors_to
 from decoupled_diloco.settings import RunSettings
 from decoupled_diloco.v1 import admin_pb2, admin_pb2_grpc, types_pb2
 from diloco_fleet.admin.status import Layout, Seen, StatusClient, StatusPoller, find_leader, newest
-from diloco_fleet.view.live import plain_line, render
+from diloco_fleet.view.live import render
+from diloco_fleet.view.plain_lines import note_lines
 from tests.fleet.commands.test_cli import diloco
 from tests.fleet.report.test_view import scene, status
 from tests.support.messages import mentions
@@ -179,9 +180,9 @@ def test_view_shows_the_replication_state(
     text = console.export_text()
     assert mentions(text, "a:1 leading", 7, "b:2 away")
     assert shown in text
-    assert mentions(plain_line(drawing), "a:1 leading", 7, "b:2 away")
+    assert mentions("\n".join(note_lines(drawing)), "a:1 leading", 7, "b:2 away")
 
 
 def test_the_view_of_one_synchronizer_has_no_such_line() -> None:
-    assert "synchronizers:" not in plain_line(scene(synchronizers=seen_by(
-        admin_pb2.ReplicationStatus())[:1]))  # fmt: skip
+    alone = scene(synchronizers=seen_by(admin_pb2.ReplicationStatus())[:1])
+    assert "synchronizers:" not in "".join(note_lines(alone))

@@ -10,7 +10,7 @@ from decoupled_diloco.v1 import admin_pb2
 from diloco_fleet.report.records import RunMetrics
 from diloco_fleet.report.sites import SiteFigures, site_figures
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.view.live import plain_line
+from diloco_fleet.view.plain_lines import note_lines
 from tests.fleet.report.test_view import drawn, scene, status
 from tests.fleet.report.test_warnings import report_of, warning
 
@@ -58,7 +58,7 @@ def test_run_without_sites_mentions_none():
     lines = [round_line(1, 1)]
     assert "site" not in markdown(report_of(synchronizer=lines)).lower()
     assert "site" not in summary_of(lines).to_json(), "earlier releases refuse the key"
-    assert "site" not in drawn(scene()) + plain_line(scene())
+    assert "site" not in drawn(scene()) + "".join(note_lines(scene()))
 
 
 def test_lost_relay_is_a_problem_only_until_it_returns():
@@ -82,4 +82,4 @@ def test_view_groups_the_learners_and_describes_each_site():
         "site esat: no learner names it, relayed, relay r:1 serving, 0 sums, up 0 B, down 0 B",
         "site west: 2 learners, relayed, relay r:1 serving, 9 sums, up 0 B, down 0 B",
     ]
-    assert "sites relayed 2/3" in plain_line(scene(status=seen))
+    assert "sites relayed 2/3" in note_lines(scene(status=seen))

@@ -13,7 +13,8 @@ from diloco_fleet.admin.formatting import duration
 from diloco_fleet.admin.status import Seen
 from diloco_fleet.report.records import Evaluation
 from diloco_fleet.view.learner_table import LearnerTable, size
-from diloco_fleet.view.live import Eta, Scene, plain_line, render
+from diloco_fleet.view.live import Eta, Scene, render
+from diloco_fleet.view.plain_lines import note_lines, progress_line
 from diloco_fleet.view.screen import LineScreen, TableScreen, open_screen
 
 
@@ -222,7 +223,7 @@ def test_learners_stand_in_the_order_of_their_numbers_also_before_they_have_join
 def test_unreachable_synchronizer_is_shown_without_an_error() -> None:
     away = scene(away_s=75.0)
     assert "synchronizer unreachable for 1:15, learners keep training" in drawn(away)
-    assert "synchronizer unreachable for 1:15" in plain_line(away)
+    assert "synchronizer unreachable for 1:15" in note_lines(away)
 
 
 @pytest.mark.parametrize("phase", ["finishing", "draining", "ended"])
@@ -230,7 +231,7 @@ def test_stopping_synchronizer_is_not_shown_as_unreachable(phase: str) -> None:
     ending = scene(phase=phase, away_s=2.0)
     assert "away" not in drawn(ending)
     assert "keep training" not in drawn(ending)
-    assert "away" not in plain_line(ending)
+    assert "unreachable" not in "".join(note_lines(ending))
 
 
 def test_before_the_first_answer() -> None:
@@ -238,8 +239,8 @@ def test_before_the_first_answer() -> None:
     assert "amber  127.0.0.1:5  starting" in drawn(nothing)
     assert "waiting for the synchronizer to answer" in drawn(nothing)
     assert "away" not in drawn(nothing), "nothing has started yet"
-    assert plain_line(nothing) == "starting: waiting for the synchronizer to answer"
-    assert plain_line(scene(status=None, phase="draining")).startswith("draining: ")
+    assert progress_line(nothing) == "starting: waiting for the synchronizer to answer"
+    assert progress_line(scene(status=None, phase="draining")).startswith("draining: ")
 
 
 def test_before_the_first_round_its_figures_are_a_dash() -> None:
@@ -252,25 +253,65 @@ def test_the_last_loss_stays_when_the_learners_have_finished() -> None:
     ended = status()
     for learner in ended.learners:
         learner.state = "left"
-    line = plain_line(scene(status=ended))
+    line = progress_line(scene(status=ended))
     assert "live 0/3" in line
     assert "loss 2.395" in line
 
 
-def test_the_plain_line_is_one_line_with_everything_that_matters() -> None:
-    line = plain_line(scene())
-    assert "\n" not in line
-    assert "\x1b" not in line
-    for part in (
-        "step 200/800",
-        "about 1:35 to go",
-        "live 2/3",
-        "loss 2.395",
-        "held-out loss 2.718 at 150",
-        "tokens/s 5,000",
+def test_the_plain_lines_have_everything_that_matters() -> None:
+    assert [progress_line(scene()), *note_lines(scene())] == [
+        "global step 200/800 | about 1:35 to go | live 2/3 | loss 2.395 | tokens/s 5,000",
+        "held-out loss 2.7183 nats per token at global step 150",
         "round 201 has waited 12 s, quorum: 1 of 2: learner-2",
-    ):
-        assert part in line
+    ]
+
+
+def test_the_progress_of_a_large_run_fits_on_one_line() -> None:
+    large = admin_pb2.GetStatusResponse(
+        role="leading", global_step=1_234_567, num_tokens=125 * 10**10, total_tokens=15 * 10**12
+    )
+    large.warnings.add(reason="STALLED")
+    for _ in range(1000):
+        large.learners.add(state="live", loss=3e-7, tokens_per_second=1e6)
+    line = progress_line(scene(status=large))
+    assert line.endswith("live 1000/1000 | warnings 1 | loss 3e-07")
+    assert len(f"00:00:00 {line}") <= 100
+
+
+def test_a_fleet_without_learners_is_starting() -> None:
+    empty = admin_pb2.GetStatusResponse(state="starting")
+    empty.waits.add(subject="seed", reason="learners", detail="waiting for a learner", seconds=6)
+    starting = scene(status=empty, evaluation=None)
+    assert progress_line(starting).startswith("starting: waiting for the first learner")
+    assert note_lines(starting) == []
+    assert "starting: waiting for a learner (6 s)" in drawn(starting)
+
+
+def test_the_third_line_says_whether_the_run_is_healthy() -> None:
+    seen = status()
+    seen.warnings.add(reason="LOSS_SPIKE")
+    assert drawn(scene(status=seen)).splitlines()[2] == (
+        "needs attention: 2 of 3 learners live, 1 gone, merging waits for quorum, "
+        "warnings: LOSS_SPIKE"
+    )
+    seen.warnings[0].resolved = True
+    seen.learners[1].state = "live"
+    seen.waits[0].seconds = 1.0
+    assert drawn(scene(status=seen)).splitlines()[2].startswith("healthy: 3 of 3 ")
+    assert "healthy" not in drawn(scene(status=seen, away_s=5.0))
+
+
+def test_many_curves_and_sources_hide_neither_learners_nor_warnings() -> None:
+    seen = status()
+    seen.warnings.add(reason="STALLED", message="the remedy")
+    for name in (*(f"arc_{i}/accuracy" for i in range(511)), "loss"):
+        seen.curves.evaluations.add(name=name, points=[{"value": 0.5}])
+    for i in range(1000):
+        seen.data.sources.add(name=f"source-{i}")
+    lines = drawn(scene(status=seen)).splitlines()
+    assert all(x in "".join(lines[:10]) for x in ("evaluation loss", "learner-10", "the remedy"))
+    assert any("507 more" in line for line in lines)
+    assert len(lines) < 30
 
 
 def test_a_run_without_end_has_no_progress_bar() -> None:
@@ -278,7 +319,7 @@ def test_a_run_without_end_has_no_progress_bar() -> None:
     endless.total_global_steps = 0
     second_line = drawn(scene(status=endless, eta_s=None)).splitlines()[1]
     assert second_line.strip() == "global step 200"
-    assert plain_line(scene(status=endless)).startswith("global step 200 |")
+    assert progress_line(scene(status=endless)).startswith("global step 200 |")
 
 
 def test_eta_from_the_pace_seen_so_far() -> None:
@@ -316,11 +357,18 @@ def test_lines_where_the_console_is_no_terminal() -> None:
         screen.show("hello")
         screen.tick(scene)
         screen.tick(scene)
-    assert len(lines) == 2, "within one interval the second tick is silent"
-    assert lines[0].endswith(" hello")
-    progress = lines[1].splitlines()
-    assert max(map(len, progress)) <= 100
-    assert " | ".join(x[9:] for x in progress) == plain_line(scene())
+    once = ["hello", progress_line(scene()), *note_lines(scene())]
+    assert [x[9:] for x in lines] == once, "within one interval the second tick is silent"
+
+
+def test_a_note_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("diloco_fleet.view.screen.LINE_INTERVAL_S", 0.0)
+    lines: list[str] = []
+    screen = LineScreen(lines.append)
+    screen.tick(scene)
+    lines.clear()
+    screen.tick(scene)
+    assert [x[9:] for x in lines] == [progress_line(scene())]
 
 
 def test_a_reader_that_went_away_stops_nothing() -> None:

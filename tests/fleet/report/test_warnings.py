@@ -15,7 +15,8 @@ from diloco_fleet.chaos.schedule import draw_schedule
 from diloco_fleet.report.figures import compute_report
 from diloco_fleet.report.records import parse_metrics
 from diloco_fleet.report.text import markdown, summary_lines
-from diloco_fleet.view.live import Scene, plain_line
+from diloco_fleet.view.live import Scene
+from diloco_fleet.view.plain_lines import note_lines
 from diloco_fleet.view.warning_lines import WarningFeed
 
 FAULT = {"kind": "fault", "time": 25, "text": "merging paused for 80 s at global step 20"}
@@ -95,7 +96,7 @@ def test_console_shows_a_warning_once_and_then_its_end():
     stall = status.warnings.add(reason="STALLED", subject="a", message="why", count=1)
     assert feed.news(status) == ["warning: a: STALLED (global step 0): why"]
     assert feed.news(status) == []
-    assert "| stalled: a |" in plain_line(Scene(run_id="run", address="", status=status))
+    assert "stalled: a" in note_lines(Scene(run_id="run", address="", status=status))
     stall.resolved = True
     assert feed.news(status) == ["resolved: a: STALLED (global step 0)"]
 

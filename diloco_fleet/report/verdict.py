@@ -1,0 +1,82 @@
+"""Judges by the figures of its report whether a run was healthy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from diloco_fleet.report.figures import Report
+
+_MAX_LOSS_RISE: Final = 0.05
+_MAX_DISCARDED: Final = 0.1
+_MIN_GOODPUT: Final = 0.5
+_MAX_H_FACTOR: Final = 2.0
+
+_OUTCOMES: Final = {
+    "complete": "is complete",
+    "drained": "was stopped cleanly",
+    "ended early": "ended early",
+    "killed": "was killed",
+    "failed": "failed",
+}
+
+
+def judge_run(report: Report) -> list[str]:
+    """Returns the verdict as its first line, and then the reasons, as one sentence each."""
+    concerns = [*_find_faults(report), *_find_waste(report)]
+    is_healthy = not concerns and report.outcome not in ("ended early", "killed", "failed")
+    changes = []
+    for title, first, last in _list_losses(report):
+        is_fine = math.isfinite(last) and not last > first + _MAX_LOSS_RISE * abs(first)
+        is_healthy &= is_fine
+        verb = "went" if is_fine else "got worse,"
+        changes.append(f"The {title} {verb} from {first:.4g} to {last:.4g}.")
+    outcome = _OUTCOMES.get(report.outcome, "has recorded no end, and is")
+    return [
+        f"{'Healthy' if is_healthy else 'Needs attention'}: the run {outcome} at global step "
+        f"{report.rounds:,}.",
+        *(changes or ["No loss was reported, so this says nothing about the model."]),
+        *(concerns or ["No round was lost, and no warning is open."]),
+    ]
+
+
+def _list_losses(report: Report) -> Iterator[tuple[str, float, float]]:
+    """Yields the title, the first and the last value of the training and the evaluated loss."""
+    for title, first, last in (
+        ("training loss", report.training_loss_first, report.training_loss_last),
+        ("held-out loss", report.evaluation_loss_before, report.evaluation_loss_after),
+    ):
+        if first is not None and last is not None:
+            yield title, first, last
+    for title, curve in report.evaluations.items():
+        if title.lower().endswith("loss"):
+            yield title, curve[0].value, curve[-1].value
+            return
+
+
+def _find_faults(report: Report) -> Iterator[str]:
+    if not report.rounds:
+        yield "No round was merged, so the model is untrained."
+    if report.rounds_lost:
+        yield f"Published rounds were lost: {report.rounds_lost:,}."
+    if report.given_up:
+        yield f"Processes failed and were not restarted: {len(report.given_up)}."
+    if (data := report.data) is not None and (data.twice or data.skipped):
+        yield f"Of the samples, {data.twice:,} were merged twice and {data.skipped:,} skipped."
+    if report.problems:
+        reasons = ", ".join(sorted({x.reason for x in report.warnings if x.is_problem}))
+        yield f"See the problems below{f': {reasons}' if reasons else ''}."
+
+
+def _find_waste(report: Report) -> Iterator[str]:
+    if (discarded := report.tokens_discarded / max(report.tokens, 1)) > _MAX_DISCARDED:
+        yield f"{discarded:.1%} of the trained tokens were discarded."
+    if report.goodput is not None and report.goodput < _MIN_GOODPUT:
+        yield f"The planned learners trained for only {report.goodput:.1%} of the time."
+    planned = report.settings.get("run", {}).get("sync_interval")
+    if planned and report.measured_h and report.measured_h > _MAX_H_FACTOR * planned:
+        yield (
+            f"A sync took {report.measured_h:.0f} inner steps instead of {planned}, so the steps "
+            "outran the rounds."
+        )

@@ -1,0 +1,86 @@
+"""Describes a fleet for a log, as one line of progress and notes on lines of their own."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from decoupled_diloco.text import printable
+from decoupled_diloco.v1 import admin_pb2
+from diloco_fleet.admin.formatting import duration, loss_text, wait_text
+from diloco_fleet.view.curve_lines import rank_evaluations
+from diloco_fleet.view.learner_table import shown_loss
+from diloco_fleet.view.live import (
+    Scene,
+    evaluation_text,
+    leadership_lines,
+    shown_phase,
+    tokens_text,
+)
+
+_WIDTH: Final = 100 - len("00:00:00 ")
+
+
+def progress_line(scene: Scene) -> str:
+    """Returns the progress. The speed and then the time left give way to keep it on one line."""
+    status = scene.status
+    if status is None:
+        return f"{shown_phase(scene)}: waiting for the synchronizer to answer"
+    if status.state in ("starting", "seeding"):
+        return "starting: waiting for the first learner to send its model"
+    total = f"/{status.total_global_steps}" if status.total_global_steps else ""
+    live = [x for x in status.learners if x.state == "live"]
+    # When all have finished, their last losses stay.
+    shown = [x for x in live if not x.quarantine and not x.stalled_seconds] or status.learners
+    losses = [shown_loss(x) for x in shown if x.HasField("loss")]
+    num_warnings = sum(not x.resolved for x in status.warnings)
+    time_left = "" if scene.eta_s is None else f"about {duration(scene.eta_s)} to go"
+    speed = f"tokens/s {sum(x.tokens_per_second for x in live):,.0f}"
+    parts = [
+        f"global step {status.global_step}{total}",
+        tokens_text(status),
+        time_left,
+        f"live {len(live)}/{len(status.learners)}",
+        f"warnings {num_warnings}" if num_warnings else "",
+        f"loss {loss_text(sum(losses) / len(losses))}" if losses else "",
+        speed,
+    ]
+    for optional in (speed, time_left):
+        if len(_join(parts)) > _WIDTH:
+            parts.remove(optional)
+    return _join(parts)
+
+
+def note_lines(scene: Scene) -> list[str]:
+    """Returns the newest evaluation, the state of the hub, and whatever holds the run up."""
+    status = scene.status
+    if status is None:
+        return []
+    lines = [*_describe_evaluation(scene, status), *leadership_lines(scene.synchronizers)[:1]]
+    if status.shards:
+        lines.append(f"shards {sum(x.connected for x in status.shards)}/{len(status.shards)}")
+    if status.sites:
+        lines.append(f"sites relayed {sum(x.relayed for x in status.sites)}/{len(status.sites)}")
+    live = [x for x in status.learners if x.state == "live"]
+    if stalled := [x.learner_id for x in live if x.stalled_seconds]:
+        lines.append(f"stalled: {', '.join(stalled)}")
+    if quarantined := [x.learner_id for x in live if x.quarantine]:
+        lines.append(f"in quarantine: {', '.join(quarantined)}")
+    if scene.missed:
+        lines.append(f"synchronizer unreachable for {duration(scene.away_s)}")
+    # The progress line already tells of the wait for the first learner.
+    waits = (x for x in status.waits if (x.subject, x.reason) != ("seed", "learners"))
+    lines += [wait_text(x) for x in waits if x.seconds >= 1.0]
+    return [printable(line) for line in lines]
+
+
+def _describe_evaluation(scene: Scene, status: admin_pb2.GetStatusResponse) -> list[str]:
+    if scene.evaluation is not None:
+        return [evaluation_text(scene.evaluation)]
+    return [
+        f"{title} {points[-1].value:.5g} at global step {points[-1].global_step}"
+        for title, points in rank_evaluations(status.curves)[:1]
+    ]
+
+
+def _join(parts: list[str]) -> str:
+    return " | ".join(filter(None, parts))

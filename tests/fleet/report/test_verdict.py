@@ -1,0 +1,74 @@
+"""The report opens with a verdict, and stays short with many curves."""
+
+import json
+import math
+from dataclasses import replace
+
+import pytest
+
+from decoupled_diloco.values.curves import Curves, Point
+from diloco_fleet.report import curves
+from diloco_fleet.report.text import markdown, summary_lines
+from diloco_fleet.report.verdict import judge_run
+from tests.fleet.report.test_warnings import report_of
+from tests.fleet.report.test_work import account
+
+HEALTHY = replace(
+    report_of({"run": {"sync_interval": 12}}),
+    outcome="complete",
+    rounds=60,
+    tokens=100,
+    measured_h=13.0,
+    training_loss_first=5.0,
+    training_loss_last=2.0,
+)
+
+
+def test_a_healthy_run_says_so_first():
+    verdict = "Healthy: the run is complete at global step 60."
+    assert markdown(HEALTHY).splitlines()[2] == f"**{verdict}**"
+    assert summary_lines(HEALTHY)[:2] == [verdict, "  The training loss went from 5 to 2."]
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"outcome": "failed"}, "the run failed"),
+        ({"rounds": 0}, "untrained"),
+        ({"rounds_lost": 2}, "rounds were lost: 2"),
+        ({"given_up": ("learner-0",)}, "not restarted: 1"),
+        ({"problems": ("a damaged line",)}, "problems below"),
+        ({"tokens_discarded": 30}, "30.0% of the trained tokens"),
+        ({"goodput": 0.2}, "20.0% of the time"),
+        ({"measured_h": 50.0}, "50 inner steps instead of 12"),
+        ({"training_loss_last": 6.0}, "got worse"),
+        ({"evaluations": {"evaluation loss": (Point(0, 0, 3), Point(1, 1, math.nan))}}, "to nan"),
+    ],
+)
+def test_the_verdict_gives_its_reason(change, reason):
+    text = " ".join(judge_run(replace(HEALTHY, **change)))
+    assert text.startswith("Needs attention: ")
+    assert reason in text
+
+
+def test_the_fates_add_up_to_the_trained_tokens():
+    layout = {"kind": "layout", "time": 0, "num_parameters": 9, "num_fragments": 3}
+    report = report_of(fleet=[layout], synchronizer=[account(1, a=[1000, 2702, 0, 152])])
+    assert [" ".join(x.split()) for x in summary_lines(report) if x.startswith("tokens")][:4] == [
+        "tokens trained 1,000",
+        "tokens merged 901 (90.1%)",
+        "tokens discarded 50 (5.0%)",
+        "tokens awaiting a round 49 (4.9%)",
+    ]
+
+
+def test_of_many_curves_the_loss_comes_first_and_none_is_lost(tmp_path, monkeypatch):
+    many = Curves().with_evaluation(0, 0, {f"arc_{i}": 0.5 for i in range(511)} | {"loss": 2.0})
+    report = replace(HEALTHY, evaluations=curves.named(many))
+    assert len(summary_lines(report)) < 30
+    assert markdown(report).index("arc_510") > markdown(report).index("<details>")
+    figures = []
+    monkeypatch.setattr(curves, "save_figure", lambda figure, _: figures.append(figure))
+    curves.write_curves(many, tmp_path)
+    assert (len(figures[0].axes), figures[0].axes[0].get_title()) == (12, "evaluation loss")
+    assert len(json.loads((tmp_path / "curve_points.json").read_text())) == 512
