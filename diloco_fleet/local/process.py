@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -41,6 +42,8 @@ LOG_BYTES: Final = 32 << 20
 _BACKOFF_FIRST_S = 0.5
 _TRIES_WITHOUT_A_STEP: Final = 2
 _TRIES_AT_THE_SAME_STEP: Final = 3
+_IMPORT_ERROR: Final = re.compile(r"\b(ModuleNotFound|Import)Error\b")
+_TORCHRUN_STOP: Final = re.compile(r"SignalException: Process \d+ got signal: 15$")
 
 
 class Restart(StrEnum):
@@ -142,7 +145,7 @@ class Process:
         self.exit_code: int | None = None
         self.attempt = Attempt(spec.log, spec.journal)
         self.failure = ""
-        """Why a user's command is not restarted, if its exit code does not explain that."""
+        """Why the process is not restarted, if its exit code does not explain that."""
         self.error: DilocoError | None = None
         """The permanent error of the library that ended a user's command."""
         self._policy = policy
@@ -157,6 +160,7 @@ class Process:
         self._started = 0.0
         self._due = 0.0
         self._num_short_runs = 0
+        self._num_failed_imports = 0
         self._stop_requested = False
 
     @property
@@ -236,6 +240,10 @@ class Process:
         if exit_code is None:
             return False
         self._popen = self._pid = None
+        if self._stop_requested and exit_code == 1 and self._is_torchrun_stop():
+            exit_code = EXIT_TERMINATED
+            with suppress(OSError), self.spec.log.open("a", encoding="utf-8") as log:
+                log.write("diloco: a clean stop; torchrun prints this traceback at every SIGTERM\n")
         self.exit_code = exit_code
         short = now - self._started < STABLE_S
         self._num_short_runs = self._num_short_runs + 1 if short else 0
@@ -253,13 +261,29 @@ class Process:
             self._due = now + delay_s
         return True
 
+    def _is_torchrun_stop(self) -> bool:
+        """Whether torchrun has only raised its SIGTERM, after its ranks left the fleet in order."""
+        failure = failure_in(self.attempt.output(), has_remote_ranks=False)
+        progress = self.attempt.progress()
+        is_orderly = progress.has_left or not progress.joined
+        return is_orderly and _TORCHRUN_STOP.search(failure.error) is not None
+
     def _final_state(self, exit_code: int) -> State | None:
         """The state after an exit of one of our programs; None if the restart policy decides."""
         if exit_code == EXIT_OK and self.spec.finishes:
             return State.DONE
         if self._stop_requested:
             return State.STOPPED
-        return State.DRAINED if exit_code == EXIT_TOLD_TO_LEAVE else None
+        if exit_code == EXIT_TOLD_TO_LEAVE:
+            return State.DRAINED
+        # In a later start, an import may fail only because a package is just being upgraded.
+        is_new = self.num_restarts == self._num_failed_imports
+        if is_new and exit_code > 0 and _IMPORT_ERROR.search(self.attempt.last_error()):
+            self._num_failed_imports += 1
+        if self._num_failed_imports < _TRIES_WITHOUT_A_STEP:
+            return None
+        self.failure = "twice at an import"
+        return State.FAILED
 
     def _final_state_of_command(self, exit_code: int, progress: AttemptProgress) -> State | None:
         """The state after an exit of a user's command; None if the restart policy decides."""

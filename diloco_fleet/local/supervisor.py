@@ -219,6 +219,8 @@ class Supervisor:
             if process.poll(now):
                 changed = True
                 self._note_end(process)
+                if self._join_due is not None and process in (*self._synchronizers, *self._shards):
+                    self._join_due = now + self._bounds.join_s  # No script could have joined.
             if self.phase is not Phase.DRAINING and process.restart_if_due(now):
                 changed = True
                 self._journal.record(
@@ -243,7 +245,7 @@ class Supervisor:
     def _note_end(self, process: Process) -> None:
         assert process.exit_code is not None
         how = describe_exit(process.exit_code)
-        raised = process.spec.journal is not None and process.exit_code > 0
+        raised = process.exit_code > 0 and process.exit_code not in _CLEAN_STOP_CODES
         detail = process.attempt.last_error() if raised or process.state is State.FAILED else ""
         detail = f": {process.error or detail}" if process.error or detail else ""
         message = {
@@ -252,7 +254,8 @@ class Supervisor:
             State.LEFT: f"{process.name} has ended by itself and is not started again",
             State.STOPPED: f"{process.name} has stopped"
             + ("" if process.exit_code in _CLEAN_STOP_CODES else f" ({how})"),
-            State.WAITING: f"{process.name} died ({how}){detail}; it starts again",
+            State.WAITING: f"{process.name} died ({how}){detail}; it starts again"
+            + (f"; see {process.spec.log}" if raised else ""),
             State.FAILED: f"{process.name} {process.describe_end()} and is not started again"
             f"{detail}; see {process.spec.log}",
         }[process.state]
@@ -495,7 +498,6 @@ def error_of(process: Process) -> DilocoError:
     if (ours := process.error or library_error_in(last_error)) is not None:
         return DilocoError(ours.reason, f"{process.name}: {ours.message}")
     end = f"{process.name} {process.describe_end()}"
-    if process.spec.journal is None:
-        return DilocoError(Reason.INTERNAL, f"{end}; see {process.spec.log}")
     cause = f": {last_error}" if last_error and process.exit_code else ""
-    return DilocoError(Reason.COMMAND_FAILED, f"{end}{cause}; see {process.spec.log}")
+    reason = Reason.INTERNAL if process.spec.journal is None else Reason.COMMAND_FAILED
+    return DilocoError(reason, f"{end}{cause}; see {process.spec.log}")

@@ -358,3 +358,22 @@ def test_an_evaluator_is_told_of_the_end_of_the_training_but_not_of_an_earlier_o
     assert fleet.files.trained.exists()
     supervise(fleet, SERVES, evaluates=SERVES, stop_when=lambda: True)
     assert not fleet.files.trained.exists()
+
+
+@pytest.mark.parametrize(
+    ("records", "rank_error", "how"),
+    [
+        (LEAVES, "", ""),
+        (TRAINS, "", " (exit code 1)"),
+        (LEAVES, "[rank0]: OSError: the disk is full", " (exit code 1)"),
+    ],
+    ids=["left", "killed before it left", "failed to save"],
+)
+def test_the_traceback_of_a_stopped_torchrun_is_no_crash(fleet, records, rank_error, how):
+    error = (
+        "torch.distributed.elastic.multiprocessing.api.SignalException: Process 7 got signal: 15"
+    )
+    script = f"""trap 'echo "{rank_error}"; echo {error}; exit 1' TERM; {records} touch a.up; """
+    supervise(fleet, script + FOREVER, stop_when=lambda: fleet.up("a"))
+    assert f"learner-0 has stopped{how}" in fleet.said
+    assert ("a clean stop" in fleet.files.log_of("learner-0").read_text()) == (not how)

@@ -384,3 +384,11 @@ def test_backoff_grows_up_to_a_bound_and_ends() -> None:
     policy = RestartPolicy(max_restarts=8)
     delays = [policy.delay_s(70, number) for number in range(1, 10)]
     assert delays == [0.5, 1.0, 2.0, 4.0, 8.0, 15.0, 15.0, 15.0, None]
+
+
+def test_a_synchronizer_that_cannot_import_shows_why_and_fails_the_run(fleet: Fleet) -> None:
+    error = "ModuleNotFoundError: No module named absent"
+    outcome = fleet.run(fleet.supervisor([SERVES], synchronizer=f"echo {error}; exit 1"))
+    [death] = [line for line in fleet.said if "synchronizer died" in line]
+    assert mentions(death, error, "synchronizer.log")
+    assert error in str(outcome.error)
