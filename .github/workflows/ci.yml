@@ -54,6 +54,25 @@ jobs:
           path: artifacts/site
           if-no-files-found: error
 
+  # The first run of a new user. The tests need Linux. No Mac has run this job yet, so it may fail.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 20
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make run ARGS="--name first --learners 2 --global-steps 48"
+        env:
+          REQUIRE_C_KERNELS: "1"
+      - run: .venv/bin/diloco export runs/first --out model
+      - name: Check that no process has logged a traceback
+        run: if grep -r -A 30 Traceback runs/first/logs; then exit 1; fi
+
   sdist:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,8 @@ class Host:
             *probe: the queueing discipline to test, as arguments of ``tc qdisc add ... root``.
                 Empty if only signals are needed.
         """
+        if sys.platform != "linux":
+            return "it needs to run on the Linux host of the engine"
         if os.geteuid() != 0:
             return "it needs root on the host of the engine"
         if not probe:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -362,6 +363,12 @@ def _make_injector(  # noqa: PLR0917 - each injector needs different arguments
         from diloco_fleet.chaos.docker.injector import connect
 
         return connect(fleet.project, fleet.security)
+    if sys.platform != "linux":
+        raise UsageError(
+            Reason.FAULT_IMPOSSIBLE,
+            "chaos on local processes needs Linux 5.3 or later, for /proc and pidfds; run it in a "
+            "Linux container or virtual machine, or use --injector kubernetes",
+        )
     from diloco_fleet.chaos.process.injector import AttachedInjector, ProcessInjector
 
     if attach is not None:

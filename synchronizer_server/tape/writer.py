@@ -117,7 +117,7 @@ class TapeWriter:
     def _sync(self) -> None:
         if self._file is None or not self._is_dirty:
             return
-        os.fdatasync(self._file)
+        getattr(os, "fdatasync", os.fsync)(self._file)  # macOS has only the latter.
         if not self._was_synced:
             for folder in (self._folder, self._folder.parent):
                 with contextlib.suppress(OSError):  # not every file system syncs a folder
